@@ -5,6 +5,9 @@
 # Caches the results of `find_address_conflict` by node and host.
 my %address_conflicts;
 
+# The hosts whose last lookup has timed out.
+my %is_lookup_silent;
+
 # The directory for the hosts' files. It is chosen before `drop_privileges`.
 my $RUN = $> == 0 ? '/run/imirror-client' : ($ENV{XDG_RUNTIME_DIR} // '/nonexistent') . '/imirror-client';
 
@@ -44,13 +47,15 @@ sub look_up_host {
   my $path = "$RUN/dns-$host";
   my $recorded = -e $path && -M $path < (-M '/etc/resolv.conf' // 0) ? read_file($path) =~ s/\n//r : q{};
   my $addresses = $recorded =~ s/\Asilent //r;
-  return $addresses if $addresses ne $recorded && is_still_silent($host, $path);
+  $is_lookup_silent{$host} = $addresses ne $recorded && is_still_silent($host, $path);
+  return $addresses if $is_lookup_silent{$host};
 
   my $began_at = time;
   my @found = split /,/, run_probe(sub { join q{,}, resolve($host) }, 0);
   $addresses = select_addresses($host, @found) if @found;
-  my $silence = !@found && time - $began_at >= 2 ? 'silent ' : q{};
-  save_lookup($path, "$silence$addresses") if "$silence$addresses" ne $recorded;
+  $is_lookup_silent{$host} = !@found && time - $began_at >= 2;
+  my $text = $is_lookup_silent{$host} ? "silent $addresses" : $addresses;
+  save_lookup($path, $text) if $text ne $recorded;
   return $addresses;
 }
 

@@ -124,7 +124,8 @@ sub can_reach_upstream {
   my ($uri) = @_;
   my ($scheme, $server) = $uri =~ m{\A(https?)://([^/]+)};
   $server .= $scheme eq 'https' ? ':443' : ':80' if $server !~ /:\d+\z/;
-  return $is_server_reachable{$server} //= may_use_proxy() || accepts_connections($server);
+  return $is_server_reachable{$server} //=
+    may_use_proxy() || !$is_lookup_silent{lc $server =~ s/:\d+\z//r} && accepts_connections($server);
 }
 
 # Returns the settings that make apt give up soon on a server that has already failed a probe. The attempt then only
@@ -134,13 +135,14 @@ sub upstream_timeout_settings {
   return join q{}, map { "Config-Item: Acquire::${_}::Timeout=$FAILED_SERVER_TIMEOUT\n" } qw(http https);
 }
 
+# Only the connection has a timeout, because a slow name server does not make a server unreachable.
 sub accepts_connections {
   my ($server) = @_;
-  return run_probe(sub { defined connect_to($server) });
+  return run_probe(sub { defined connect_to($server) }, 0);
 }
 
 # Runs a function in a child process with a timeout, and makes its result the output of that process. A child process is
-# needed because a blocking DNS lookup cannot be interrupted otherwise.
+# needed because a blocking DNS lookup cannot be interrupted otherwise. A timeout of 0 means none.
 sub start_probe {
   my ($function, $timeout) = @_;
   my $pid = open(my $pipe, q{-|}) // die "cannot start a process: $!\n";

@@ -73,6 +73,7 @@ look_up_hosts() { # URL…
 }
 
 # Prints the lines for $dns_results. The last host needs no further process. Call it in a subshell.
+# Reads and sets the variables of `print_addresses_to_compare`.
 print_lookups() { # HOST…
   while [ $# -gt 1 ]; do
     print_addresses_to_compare "$1" &

@@ -133,7 +133,8 @@ try_entry() { # KIND URL
   case $working_kind:$1 in
     :live)
       first_live_url=${first_live_url:-$2} live_urls=$2
-      if has_time_for $NODE_TIMEOUT && node_serves "$2"; then
+      # Silent name servers can use up the time before the first mirror, which only the node can then reach.
+      if { [ "$2" = "$first_live_url" ] || has_time_for $NODE_TIMEOUT; } && node_serves "$2"; then
         working_kind=live working_url=$2
       else
         node_error=${node_error:-$why}

@@ -31,7 +31,7 @@ fn run_with_interpreter(interpreter: &[&str], text: &str, input: Stdio) -> Strin
 
 /// Returns the apt transport with `code` in place of its call of `main`, and without DNS queries.
 fn apt_transport_with_main(code: &str) -> String {
-    let without_dns = "{ no warnings 'redefine'; *look_up_addresses = sub { () } }\n";
+    let without_dns = "{ no warnings 'redefine'; *look_up_host = sub { q{} } }\n";
     [installable_script_text("apt.pl").strip_suffix("main();\n").unwrap(), without_dns, code].concat()
 }
 
@@ -152,6 +152,32 @@ fn hooks_compare_public_addresses_only_with_private_ones() {
                         /-/resolves/split.example.org?203.0.113.1 /-/resolves/mixed.example.org?10.0.0.1,fd00::1 ";
         assert_eq!(output, expected, "{shell:?}");
     }
+}
+
+#[test]
+#[ignore = "needs dash and busybox"]
+fn first_mirror_is_tried_on_the_node_even_if_lookups_have_used_up_the_time() {
+    let code = format!(
+        "{}HERE=/nonexistent node=node:1 has_chosen_node=yes is_signed=yes SEARCH_TIMEOUT=0
+         look_up_hosts() {{ :; }}
+         node_serves() {{ :; }}
+         find_working_entry file http://a.example.org; printf %s $working_kind",
+        installable_script_text("client.sh")
+    );
+    for shell in SHELLS {
+        assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "live", "{shell:?}");
+    }
+}
+
+#[test]
+fn apt_probes_a_mirror_without_a_limit_for_its_lookup_unless_that_has_timed_out() {
+    let code = r"
+        no warnings 'redefine';
+        $PROBE_TIMEOUT = 1;
+        *connect_to = sub { sleep 2 };
+        $is_lookup_silent{'silent.example.org'} = 1;
+        print map { can_reach_upstream(qq{http://$_.example.org/file}) ? 1 : 0 } qw(slow silent);";
+    assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(code), Stdio::null()), "10");
 }
 
 /// apt retries a failed request, and would otherwise wait for the node's timeout each time.
