@@ -53,7 +53,7 @@ use warnings::PeerWarning;
 
 pub use chains::ChainLink;
 pub use demand::{ObjectRequestCounter, PackagePopularity, ShortKey, short_key};
-pub use detour::{AcceptedDetour, DeclinedDetour, DetourPurpose, DetourRequest};
+pub use detour::{DeclinedDetour, DetourPurpose, DetourRequest};
 pub use host::{LoadAndCacheUsage, SiteCallbacks};
 pub use leases::{DownloadLease, DownloadLeaseOutcome, RevalidationLease, RevalidationQueryOutcome};
 pub use purge::{PeerPurgeRequest, PurgeResult};

@@ -7,6 +7,7 @@ use super::connections::parent::{self, EXCEPTION_ADVICE};
 use super::request::UpstreamResponse;
 use crate::config::ParentProxy;
 use crate::content::Url;
+use crate::family::{classify_url, is_html};
 use crate::fault::{Cause, Fault};
 use crate::rules::packages::has_html_content_type;
 
@@ -24,6 +25,13 @@ pub(super) fn detect_block_page(
     let fault = fault_for_proxy_block_page(parent, url, response.status, &response.headers, is_page)?;
     tracing::debug!(%url, %fault, "a proxy appears to have blocked a package download");
     Some(fault)
+}
+
+/// Returns whether a successful response for a repository's file is a web page, such as a proxy's login page.
+pub(super) async fn is_page_instead_of_file(response: &mut UpstreamResponse) -> Result<bool, Fault> {
+    let is_labelled_as_page = response.status.is_success() && has_html_content_type(&response.headers);
+    let is_for_file = classify_url(&response.url).class.is_repository_content();
+    Ok(is_labelled_as_page && is_for_file && is_html(&response.body.peek_first_chunk().await?))
 }
 
 /// Returns whether a response is one of Squid's own error pages.

@@ -158,13 +158,7 @@ impl UpstreamComponents {
         );
         let host_limits = Arc::new(limits);
 
-        let client = Arc::new(UpstreamClient::new(
-            routes.clone(),
-            host_health.clone(),
-            transport.clone(),
-            host_limits.clone(),
-            clock,
-        ));
+        let client = Arc::new(UpstreamClient::new(host_health.clone(), transport.clone(), host_limits.clone(), clock));
         let uplink_checks =
             Arc::new(UplinkChecks::new(routes.clone(), host_health.clone(), connector.clone(), client.clone()));
         tasks::spawn(

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED};
 use http::{HeaderMap, Method, StatusCode};
-use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 
 use super::body::{BodySource, UpstreamBody};
@@ -60,8 +59,6 @@ pub struct Request {
     pub requester: Requester,
     /// The digest and size of the requested file, if they are known. They allow the file to be pipelined.
     pub checksum: Option<ExpectedChecksum>,
-    /// The servers through which a detour leads only if all others decline it.
-    pub avoided_servers: Vec<NodeId>,
 }
 
 impl Request {
@@ -78,7 +75,6 @@ impl Request {
             is_repeated_after_error: false,
             requester,
             checksum: None,
-            avoided_servers: Vec::new(),
         }
     }
 
@@ -89,16 +85,7 @@ impl Request {
         let headers = self.headers.clone();
         let requester = self.requester.clone();
         let checksum = self.checksum.clone();
-        Self {
-            method,
-            url,
-            headers,
-            body: None,
-            requester,
-            checksum,
-            avoided_servers: self.avoided_servers.clone(),
-            ..*self
-        }
+        Self { method, url, headers, body: None, requester, checksum, ..*self }
     }
 
     /// Returns this request's admission, and fixes its facts, so that a redirect or a registry's token changes nothing.
@@ -162,7 +149,6 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) waits_for_clients: bool,
     pub(super) requester: Requester,
     pub(super) checksum: Option<ExpectedChecksum>,
-    pub(super) avoided_servers: Vec<NodeId>,
     pub(super) access: Admitted,
     pub(super) reach: InternalReach,
     pub(super) sender: Sender,

@@ -10,11 +10,12 @@ use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_
 use http::{HeaderMap, Method, StatusCode, Uri};
 use imirror_protocol::download::timeouts::NEW_CONNECTION;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::body::UpstreamBody;
 use super::connections::connect::{ConnectDeadline, Connector};
-use super::connections::detour::{Detour, DetourFailure, Detours, ERROR_FROM_HOST, Usability};
-use super::connections::dial::{DialProgress, SLOW_HOST_RESPONSE_TIME};
+use super::connections::detour::{Detour, DetourFailure, Detours, ERROR_FROM_HOST, is_route_failure};
+use super::connections::dial::SLOW_HOST_RESPONSE_TIME;
 use super::connections::next_hop::NextHop;
 use super::connections::parent;
 use super::connections::parent_limit::ParentLimit;
@@ -176,7 +177,6 @@ impl HttpTransport {
             waits_for_clients: request.waits_for_clients,
             requester: request.requester,
             checksum: request.checksum,
-            avoided_servers: request.avoided_servers,
             access,
             reach,
             sender,
@@ -321,10 +321,11 @@ impl HttpTransport {
             }
         }
         let detour = self.detour_for(request, ticket);
-        let dial = &DialProgress::default();
-        let own = self.connect(request, ticket, offers_http2, dial).boxed();
+        let is_late = &Notify::new();
+        let own = self.connect(request, ticket, offers_http2, is_late).boxed();
         let use_detour = |connection| self.send_on_detour(request, connection).boxed();
-        let result = self.detours.own_route_or_detour(detour, dial, own, use_detour, |it| usability(it)).await;
+        let result =
+            self.detours.own_route_or_detour(detour, is_late, own, use_detour, |it| has_route_failed(it)).await;
         if !request.access.facts().is_private() {
             self.update_detour_alarm(&request.url, &result);
         }
@@ -340,10 +341,11 @@ impl HttpTransport {
         let fault = match result {
             Ok(Either::Right(exchange)) => {
                 let status = exchange.response.status();
-                match usability(exchange) {
-                    Usability::Usable => return self.host_health.end_detour_alarm(url),
-                    Usability::RouteFailure if status.is_server_error() => {}
-                    _ => return,
+                if status.as_u16() < 400 {
+                    return self.host_health.end_detour_alarm(url);
+                }
+                if !status.is_server_error() || !has_route_failed(exchange) {
+                    return;
                 }
                 let detail =
                     format!("requests through the other servers fail with {status}; check their uplinks and proxies");
@@ -368,7 +370,7 @@ impl HttpTransport {
             NextHop::Peer(server)
                 if blocked::is_squid_denial(exchange.response.status(), exchange.response.headers()) =>
             {
-                let reason = format!("the parent proxy of {} denies the request", server.name);
+                let reason = format!("the parent proxy of {server} denies the request");
                 Err(DetourFailure::Declined(DeclinedDetour { refusal: Some(reason), outage: None }))
             }
             _ => Ok(Box::new(exchange)),
@@ -382,10 +384,9 @@ impl HttpTransport {
         ticket: Option<&Ticket>,
     ) -> Result<Connection, Fault> {
         let detour = self.detour_for(request, ticket);
-        let dial = &DialProgress::default();
-        let own = self.connect(request, ticket, false, dial).boxed();
-        let opened =
-            self.detours.own_route_or_detour(detour, dial, own, |it| ready(Ok(it)).boxed(), |_| Usability::Doubtful);
+        let is_late = &Notify::new();
+        let own = self.connect(request, ticket, false, is_late).boxed();
+        let opened = self.detours.own_route_or_detour(detour, is_late, own, |it| ready(Ok(it)).boxed(), |_| false);
         Ok(opened.await?.into_inner())
     }
 
@@ -399,15 +400,7 @@ impl HttpTransport {
             return None;
         }
         let purpose = if url.is_https() { DetourPurpose::Https } else { DetourPurpose::Http };
-        Some(Detour {
-            host,
-            port,
-            purpose,
-            access: access.facts(),
-            requester,
-            timeout: timeouts.connect,
-            avoided_servers: &request.avoided_servers,
-        })
+        Some(Detour { host, port, purpose, access: access.facts(), requester, timeout: timeouts.connect })
     }
 
     /// Opens this node's own connection for a request.
@@ -416,7 +409,7 @@ impl HttpTransport {
         request: &OutgoingRequest<'_>,
         ticket: Option<&Ticket>,
         offers_http2: bool,
-        dial: &DialProgress,
+        is_late: &Notify,
     ) -> Result<Connection, Fault> {
         let OutgoingRequest { url, head, timeouts, requester, reach, .. } = request;
         // The new connection replaces an idle one that this request cannot use.
@@ -434,9 +427,9 @@ impl HttpTransport {
             let deadline = || ConnectDeadline::after(timeouts.connect);
             let Connection { mut stream, hop } = if request.parent.is_some() && url.is_https() {
                 let server = TunnelServer { host: url.host(), port: url.port(), reach: *reach };
-                self.open_own_tunnel(requester, server, head.headers(), dial, timeouts.connect).await?
+                self.open_own_tunnel(requester, server, head.headers(), is_late, timeouts.connect).await?
             } else {
-                connector.open_stream(url.host(), url.port(), *reach, None, dial, deadline()).await?
+                connector.open_stream(url.host(), url.port(), *reach, None, is_late, deadline()).await?
             };
             if let NextHop::Direct(address) = hop {
                 request.dialled.lock().replace(address);
@@ -501,20 +494,11 @@ impl HttpTransport {
         let port = access.port;
         self.routes.check_proxy_login(access, host)?;
         let requester = &UnadmittedRequester::for_node().admitted_as(admitted.clone());
-        let dial = &DialProgress::default();
+        let is_late = &Notify::new();
         let server = TunnelServer { host, port, reach: self.routes.access_rules().reach_of_tunnel(host) };
-        let own = self.open_own_tunnel(requester, server, loop_headers, dial, timeout).boxed();
-        let detour = Some(Detour {
-            avoided_servers: &[],
-            host,
-            port,
-            purpose: DetourPurpose::Tunnel,
-            access,
-            requester,
-            timeout,
-        });
-        let opened =
-            self.detours.own_route_or_detour(detour, dial, own, |it| ready(Ok(it)).boxed(), |_| Usability::Usable);
+        let own = self.open_own_tunnel(requester, server, loop_headers, is_late, timeout).boxed();
+        let detour = Some(Detour { host, port, purpose: DetourPurpose::Tunnel, access, requester, timeout });
+        let opened = self.detours.own_route_or_detour(detour, is_late, own, |it| ready(Ok(it)).boxed(), |_| false);
         let Connection { stream, hop } = opened.await?.into_inner();
         Ok((stream, hop))
     }
@@ -524,12 +508,12 @@ impl HttpTransport {
         requester: &Requester,
         TunnelServer { host, port, reach }: TunnelServer<'_>,
         loop_headers: &HeaderMap,
-        dial: &DialProgress,
+        is_late: &Notify,
         timeout: Duration,
     ) -> Result<Connection, Fault> {
         let open = || {
             self.connector
-                .open_stream(host, port, reach, Some(loop_headers), dial, ConnectDeadline::after(timeout))
+                .open_stream(host, port, reach, Some(loop_headers), is_late, ConnectDeadline::after(timeout))
                 .boxed()
         };
         let Some(parent) = self.routes.parent_proxy_for(host) else { return open().await };
@@ -558,17 +542,17 @@ impl HttpTransport {
         let deadline = ConnectDeadline::after(timeout);
         // The request's path is not known yet. It is checked when the request takes the connection.
         let reach = InternalReach::Everywhere;
-        let dial = &DialProgress::default();
+        let is_late = &Notify::new();
         let connection = match route.take() {
             Some(idle) => idle,
             None if url.is_https() => {
                 let server = TunnelServer { host, port: url.port(), reach };
                 let requester = Requester::for_all_clients(admitted);
                 let Connection { stream, hop } =
-                    self.open_own_tunnel(&requester, server, loop_headers, dial, timeout).await?;
+                    self.open_own_tunnel(&requester, server, loop_headers, is_late, timeout).await?;
                 Connection { stream: connector.start_tls(host, stream, host, false, None, deadline).await?, hop }
             }
-            None => connector.open_stream(host, url.port(), reach, None, dial, deadline).await?,
+            None => connector.open_stream(host, url.port(), reach, None, is_late, deadline).await?,
         };
         route.put(connection);
         Ok(())
@@ -581,8 +565,12 @@ impl HttpTransport {
     pub async fn send_for_peer(&self, request: Request) -> Result<UpstreamResponse, Fault> {
         let mut response = self.send(request, Sender::Peer).await?;
         let is_from_host = response.url.is_https() || matches!(response.via, NextHop::Direct(_));
-        if is_from_host && Usability::of_response(response.status, &response.headers) == Usability::RouteFailure {
+        if is_from_host && is_route_failure(response.status, &response.headers) {
             response.headers.insert(ERROR_FROM_HOST, HeaderValue::from_static("1"));
+        }
+        // An error makes the peer try its next server.
+        if !is_from_host && blocked::is_page_instead_of_file(&mut response).await? {
+            return Err(Fault::malformed_response(response.url.host(), "a web page instead of a repository's file"));
         }
         Ok(response)
     }
@@ -600,10 +588,10 @@ impl HttpTransport {
     ) -> Result<(UpstreamStream, NextHop), Fault> {
         self.routes.check_proxy_login(admitted.facts(), host)?;
         let timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.connect;
-        let dial = DialProgress::default();
         let server = TunnelServer { host, port, reach: self.routes.access_rules().reach_of_tunnel(host) };
-        let opened =
-            self.open_own_tunnel(&Requester::for_all_clients(admitted), server, loop_headers, &dial, timeout).await?;
+        let opened = self
+            .open_own_tunnel(&Requester::for_all_clients(admitted), server, loop_headers, &Notify::new(), timeout)
+            .await?;
         Ok((opened.stream, opened.hop))
     }
 
@@ -624,8 +612,8 @@ impl HttpTransport {
     }
 }
 
-fn usability(exchange: &Exchange) -> Usability {
-    Usability::of_response(exchange.response.status(), exchange.response.headers())
+fn has_route_failed(exchange: &Exchange) -> bool {
+    is_route_failure(exchange.response.status(), exchange.response.headers())
 }
 
 /// Builds the request line and headers to send.

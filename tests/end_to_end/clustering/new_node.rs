@@ -1,6 +1,8 @@
 //! Tests that a new node shares the site's uplink, rules and list of problems.
 
+use std::io::Write;
 use std::process::Command;
+use std::time::Duration;
 
 use imirror_tests::http::Connection;
 use imirror_tests::machine::Machine;
@@ -182,6 +184,27 @@ fn own_error_outranks_the_refusal_by_a_peers_proxy_and_a_private_host_raises_no_
 }
 
 #[test]
+fn parent_proxy_that_is_slow_to_refuse_a_tunnel_is_not_evaded() {
+    let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let settings = format!("through_peers = 'repositories'\nproxy = '{}'", proxy.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut connection in proxy.incoming().flatten() {
+            std::thread::spawn(move || {
+                // This is longer than a connection may take before another server is asked.
+                std::thread::sleep(Duration::from_secs(4));
+                let _ = connection.write_all(b"HTTP/1.1 500 Denied\r\n\r\n");
+                let _ = std::io::copy(&mut connection, &mut std::io::sink());
+            });
+        }
+    });
+    let origin = Origin::start();
+    let config = |index| if index == 0 { settings.clone() } else { String::new() };
+    let site = start_site_at_addresses(&[(); 2].map(|()| reserve_loopback_port()), &["127.0.0.1"], config);
+    assert_eq!(site[0].get(&format!("http://HTTPS///{}/a_1.deb", origin.address())).status, 502);
+    assert_eq!(origin.connection_count(), 0);
+}
+
+#[test]
 fn site_without_any_uplink_reports_the_cause_and_sends_no_request_in_a_loop() {
     let origin = Origin::start();
     let site = start_site_at_addresses(&[(); 3].map(|()| reserve_loopback_port()), &[origin.address()], |_| {
@@ -234,21 +257,35 @@ fn server_without_an_uplink_uses_the_peer_that_works_and_raises_an_alarm_if_none
 }
 
 #[test]
-fn server_without_an_uplink_leaves_a_peer_whose_proxy_leads_to_a_login_page() {
+fn server_without_an_uplink_leaves_a_peer_whose_proxy_sends_a_login_page() {
     let proxies = [(); 2].map(|()| Origin::start());
     let site = start_branch_and_peers(proxies.each_ref().map(|proxy| format!("proxy = '{}'", proxy.address())));
     let origin = Origin::start();
     let labelled_as_html = |body: &[u8]| Page::new(body.to_vec()).with_header("Content-Type: text/html");
     let package = labelled_as_html(b"!<arch>\n");
     let login = labelled_as_html(b"<html>Log in</html>");
-    let [redirect, broken] = ["/login", "portal://login"]
-        .map(|it| Page::new(Vec::new()).with_status(302).with_header(&format!("Location: {it}")));
-    proxies.iter().for_each(|proxy| proxy.put(&origin.url("/login"), login.clone()));
-    for (round, failure) in [&login, &login, &redirect, &redirect, &broken, &broken].into_iter().enumerate() {
+    for round in 0..2 {
         let url = origin.url(&format!("/p{round}_1_all.deb"));
-        proxies[round % 2].put(&url, failure.clone());
+        proxies[round % 2].put(&url, login.clone());
         proxies[1 - round % 2].put(&url, package.clone());
         assert_eq!(site[0].get(&url).body, *package.body, "{url}");
+    }
+}
+
+#[test]
+fn login_page_behind_a_redirect_of_a_peers_proxy_is_not_cached() {
+    let proxy = Origin::start();
+    let site = start_branch_and_peers([(); 2].map(|()| format!("proxy = '{}'", proxy.address())));
+    let origin = Origin::start();
+    let login = Page::new(b"<html>Log in</html>".to_vec()).with_header("Content-Type: text/html");
+    proxy.put(&origin.url("/login"), login);
+    for (path, content) in [("/a_1_all.deb", "!<arch>\n"), ("/dists/a/Release", "Suite: a\n")] {
+        let url = origin.url(path);
+        proxy.put(&url, Page::new(Vec::new()).with_status(302).with_header("Location: /login"));
+        site[0].get(&url);
+        assert_ne!(site[0].get_with_headers(&url, &["Cache-Control: only-if-cached"]).status, 200, "{path}");
+        proxy.put(&url, Page::new(content.into()));
+        assert_eq!(site[0].get(&url).body, content.as_bytes());
     }
 }
 

@@ -6,7 +6,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::RequestingClient;
 use serde::{Deserialize, Serialize};
@@ -16,15 +15,12 @@ use tokio::time::timeout;
 use super::Site;
 use crate::cluster::links::{PeerStream, StreamKind};
 use crate::fault::{Cause, Fault};
-use crate::os::hedge::HedgedAttempts;
 use crate::rules::access::AccessRequest;
 
 const ACCEPTED: u8 = 2;
 const REFUSED_BY_RULE: u8 = 3;
 const CANNOT_CONNECT: u8 = 4;
 const REASON_BYTES_MAX: u64 = 512;
-/// How long a server can try to connect before the next server is asked too.
-const NEXT_SERVER_DELAY: Duration = Duration::from_millis(500);
 const SERVERS_ASKED_MAX: usize = 32;
 const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -41,11 +37,6 @@ pub struct DetourRequest {
     /// Whether the sender's `[upstream] hosts` permits this server only at a public address.
     #[serde(default)]
     pub needs_public_address: bool,
-}
-
-pub struct AcceptedDetour {
-    pub server: NodeId,
-    pub stream: PeerStream,
 }
 
 /// Why no server provides a detour. One reason of each kind is kept, so that the order of the responses does not matter.
@@ -78,11 +69,14 @@ pub enum DetourPurpose {
 
 impl Site {
     pub fn has_other_servers(&self) -> bool {
-        self.has_servers_besides(&[])
+        !self.detour_servers(None).is_empty()
     }
 
-    pub fn has_servers_besides(&self, known: &[NodeId]) -> bool {
-        self.0.lock_state().cluster.detour_servers(None).iter().any(|server| !known.contains(server))
+    /// Returns the servers to ask for a detour, in order.
+    pub fn detour_servers(&self, last_used: Option<NodeId>) -> Vec<NodeId> {
+        let mut servers = self.0.lock_state().cluster.detour_servers(last_used);
+        servers.truncate(SERVERS_ASKED_MAX);
+        servers
     }
 
     /// Returns the address to which this node's `[clients] allow` applies when `peer` makes a request for `client`.
@@ -97,42 +91,18 @@ impl Site {
         }
     }
 
-    /// Returns a stream through the first server that accepts `request` and is not `excluded`. The `preferred` server is
-    /// asked first. The caller must apply a timeout.
-    ///
-    /// # Errors
-    /// If all servers decline, returns their reasons.
+    /// Returns a stream through `server`, or its reason for declining. Returns `None` if the server gives no reason. The
+    /// caller must apply a timeout.
     pub async fn open_detour(
-        &self,
-        request: &DetourRequest,
-        preferred: Option<NodeId>,
-        excluded: &[NodeId],
-    ) -> Result<AcceptedDetour, DeclinedDetour> {
-        let ask = |server| self.request_detour(server, request).boxed();
-        let mut servers = self.0.lock_state().cluster.detour_servers(preferred);
-        servers.retain(|server| !excluded.contains(server));
-        let mut attempts = HedgedAttempts::new(NEXT_SERVER_DELAY, servers.into_iter().take(SERVERS_ASKED_MAX).map(ask));
-        let mut declined = DeclinedDetour::default();
-        while let Some(response) = attempts.next().await {
-            match response {
-                Some(Ok(accepted)) => return Ok(accepted),
-                Some(Err(reason)) => declined = declined.merge(reason),
-                None => {}
-            }
-        }
-        Err(declined)
-    }
-
-    async fn request_detour(
         &self,
         server: NodeId,
         request: &DetourRequest,
-    ) -> Option<Result<AcceptedDetour, DeclinedDetour>> {
+    ) -> Option<Result<PeerStream, DeclinedDetour>> {
         let json = serde_json::to_vec(request).ok()?;
         let mut stream = self.open_stream(server, StreamKind::Detour).await.ok()?.exempt_from_limits()?;
         stream.write_all(&[&u16::try_from(json.len()).ok()?.to_be_bytes()[..], &json].concat()).await.ok()?;
         let decline: fn(String) -> DeclinedDetour = match stream.read_u8().await.ok()? {
-            ACCEPTED => return Some(Ok(AcceptedDetour { server, stream })),
+            ACCEPTED => return Some(Ok(stream)),
             REFUSED_BY_RULE => |reason| DeclinedDetour { refusal: Some(reason), outage: None },
             CANNOT_CONNECT => |reason| DeclinedDetour { refusal: None, outage: Some(reason) },
             _ => return None,

@@ -9,9 +9,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use http::header::LOCATION;
-use imirror_protocol::NodeId;
 
-use super::connections::detour::interception::repeat_if_intercepted;
 use super::connections::dial::DOWN_HOST_CONNECT_TIMEOUT;
 use super::connections::next_hop::NextHop;
 use super::headers;
@@ -20,7 +18,6 @@ use super::host_health::outages::is_overload_status;
 use super::limits::dispatch::HostLimits;
 use super::redirect::{self, ReleaseRedirects};
 use super::request::{Request, Sender, UpstreamResponse};
-use super::routes::Routes;
 use super::transport::HttpTransport;
 use crate::content::is_same_origin;
 use crate::fault::{Cause, ErrorSource, Fault};
@@ -31,7 +28,6 @@ use repetition::send_with_repetition;
 
 /// The upstream HTTP client.
 pub struct UpstreamClient {
-    routes: Arc<Routes>,
     host_health: Arc<HostHealth>,
     transport: Arc<HttpTransport>,
     limits: Arc<HostLimits>,
@@ -42,22 +38,13 @@ pub struct UpstreamClient {
 
 impl UpstreamClient {
     pub(super) fn new(
-        routes: Arc<Routes>,
         host_health: Arc<HostHealth>,
         transport: Arc<HttpTransport>,
         limits: Arc<HostLimits>,
         clock: Clock,
     ) -> Self {
         let registries = RegistryClient::new(host_health.clone(), clock.clone());
-        Self {
-            routes,
-            host_health,
-            transport,
-            limits,
-            registries,
-            release_redirects: ReleaseRedirects::default(),
-            clock,
-        }
+        Self { host_health, transport, limits, registries, release_redirects: ReleaseRedirects::default(), clock }
     }
 
     /// Returns where the Release files that this client has fetched were redirected.
@@ -93,27 +80,8 @@ impl UpstreamClient {
     /// The same as for [`Self::fetch`].
     pub async fn fetch_with_redirect_policy(
         &self,
-        request: Request,
-        is_verified_by_digest: bool,
-    ) -> Result<UpstreamResponse, Fault> {
-        let mut server = None;
-        let result = self.follow_redirects(request.clone_without_body(), is_verified_by_digest, &mut server).await;
-        let Some(server) = server else { return result };
-
-        let fetch_again = |request| async move {
-            let mut server = None;
-            let result = self.follow_redirects(request, is_verified_by_digest, &mut server).await;
-            (result, server)
-        };
-        Box::pin(repeat_if_intercepted(&self.routes, request, server, result, fetch_again)).await
-    }
-
-    /// Sets `detour_server` if the first response arrives through another server.
-    async fn follow_redirects(
-        &self,
         mut request: Request,
         is_verified_by_digest: bool,
-        detour_server: &mut Option<NodeId>,
     ) -> Result<UpstreamResponse, Fault> {
         let target = if is_verified_by_digest { redirect::parse_location } else { redirect::safe_redirect_target };
         if self.host_health.is_host_down(&request.url) {
@@ -135,9 +103,6 @@ impl UpstreamClient {
                 }
                 (Err(fault), _) => return Err(fault),
             };
-            if let (NextHop::Peer(server), [_]) = (&response.via, &visited[..]) {
-                *detour_server = Some(server.node);
-            }
             let is_redirect = redirect::is_followed_redirect(response.status);
             let location = if is_redirect { response.headers.get(LOCATION) } else { None };
             let host: Arc<str> = request.url.host().into();

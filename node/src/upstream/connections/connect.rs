@@ -3,15 +3,17 @@
 //! the parent proxy's CONNECT.
 
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::dial::{DialProgress, DialState, dial, dial_stream};
+use super::dial::{dial, dial_stream};
 use super::next_hop::NextHop;
 use super::parent;
 use super::pool::Connection;
@@ -23,6 +25,10 @@ use crate::os::net;
 use crate::rules::access::InternalReach;
 use crate::upstream::host_health::HostHealth;
 use crate::upstream::routes::Routes;
+
+/// A first hop that has not accepted the connection after this time may be blocked. The time allows for a slow name
+/// server and a lost packet.
+const FIRST_HOP_LATE_AFTER: Duration = Duration::from_secs(3);
 
 /// Opens connections to upstream servers and to proxies, on this node's own route.
 pub struct Connector {
@@ -47,19 +53,25 @@ impl Connector {
 
     /// Connects to a host, directly or through the parent proxy. If `loop_headers` is given, the proxy is asked for a
     /// CONNECT tunnel, with the `Via` and `CDN-Loop` headers from `loop_headers`. Otherwise the caller sends plain HTTP
-    /// requests to the proxy.
+    /// requests to the proxy. `is_late` is notified only about the first hop, because a detour must not evade a parent
+    /// proxy that is slow to refuse.
     pub(in crate::upstream) async fn open_stream(
         &self,
         host: &str,
         port: u16,
         reach: InternalReach,
         loop_headers: Option<&HeaderMap>,
-        dial: &DialProgress,
+        is_late: &Notify,
         deadline: ConnectDeadline,
     ) -> Result<Connection, Fault> {
-        dial.send_replace(DialState::Dialling);
-        let (mut stream, hop) = self.dial_first_hop(host, port, reach, deadline).await?;
-        dial.send_replace(DialState::Connected);
+        let mut dialling = pin!(self.dial_first_hop(host, port, reach, deadline));
+        let (mut stream, hop) = match timeout(FIRST_HOP_LATE_AFTER, &mut dialling).await {
+            Ok(result) => result?,
+            Err(_) => {
+                is_late.notify_one();
+                dialling.await?
+            }
+        };
         if let Some(loop_headers) = loop_headers
             && let Some(parent) = self.routes.parent_proxy_for(host)
         {

@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rustix::io::Errno;
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::sync::watch;
 
 use super::stream::UpstreamStream;
 use crate::fault::{Cause, Fault};
@@ -31,19 +30,6 @@ pub(in crate::upstream) const SLOW_HOST_RESPONSE_TIME: Duration = Duration::from
 /// Connect timeout for a host that is recorded as unreachable. It allows for an unresponsive DNS server, which alone
 /// can take 5 seconds.
 pub(in crate::upstream) const DOWN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The state of this node's connection to the first hop. Whatever happens after that connection, such as a refusal by
-/// the parent proxy, is final.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::upstream) enum DialState {
-    #[default]
-    NotStarted,
-    Dialling,
-    Connected,
-    Failed,
-}
-
-pub(in crate::upstream) type DialProgress = watch::Sender<DialState>;
 
 /// Connects to one of the addresses. The caller must apply a timeout.
 ///

@@ -2,28 +2,19 @@
 
 use std::net::SocketAddr;
 
-use imirror_protocol::NodeId;
-
 /// How a request reached upstream: directly at this address, through this parent proxy, or through this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NextHop {
     Direct(SocketAddr),
     Parent(String),
-    Peer(DetourServer),
-}
-
-/// The other server through which a request has passed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DetourServer {
-    pub(in crate::upstream) node: NodeId,
-    pub(in crate::upstream) name: String,
+    Peer(String),
 }
 
 impl std::fmt::Display for NextHop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Direct(address) => write!(f, "HIER_DIRECT/{}", address.ip()),
-            Self::Parent(proxy) | Self::Peer(DetourServer { name: proxy, .. }) => write!(f, "FIRSTUP_PARENT/{proxy}"),
+            Self::Parent(proxy) | Self::Peer(proxy) => write!(f, "FIRSTUP_PARENT/{proxy}"),
         }
     }
 }

@@ -51,7 +51,7 @@ pub struct UpstreamStream {
     awaits_acknowledgement: bool,
     /// The lane that a tunnel occupies at the parent proxy for as long as the tunnel is open.
     parent_ticket: Option<Ticket>,
-    _detour_slot: Option<DetourSlot>,
+    _detour_slot: Option<Arc<DetourSlot>>,
 }
 
 pub(in crate::upstream) trait Transport:
@@ -97,7 +97,7 @@ impl UpstreamStream {
         }
     }
 
-    pub(in crate::upstream) fn detour(stream: PeerStream, slot: DetourSlot) -> Self {
+    pub(in crate::upstream) fn detour(stream: PeerStream, slot: Arc<DetourSlot>) -> Self {
         Self { _detour_slot: Some(slot), ..Self::plain(stream) }
     }
 

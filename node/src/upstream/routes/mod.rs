@@ -55,12 +55,11 @@ pub struct Routes {
 
 #[derive(Clone)]
 pub(super) struct BlockedHop {
+    /// The server that has provided the last detour.
     server: NodeId,
-    /// The server that has last delivered a usable response.
-    pub(super) preferred: Option<NodeId>,
     used_at: Instant,
-    /// Why the last probe has failed. Until there is a result, this node's connection may just have been slow.
-    pub(super) fault: Option<Fault>,
+    /// Why this node's last connection has failed.
+    pub(super) fault: Fault,
 }
 
 impl Routes {
@@ -370,13 +369,22 @@ impl Routes {
     /// Lists the first hops that this node reaches only through another server, with the reason and that server. The
     /// list is empty if the node is declared to have no uplink.
     pub fn blocked_hops(&self) -> Vec<(String, Fault, NodeId)> {
-        let blocked = self.blocked.lock().clone();
-        blocked.into_iter().filter_map(|(name, hop)| Some((name, hop.fault?, hop.server))).collect()
+        if !self.has_uplink() {
+            return Vec::new();
+        }
+        self.blocked.lock().iter().map(|(name, hop)| (name.clone(), hop.fault.clone(), hop.server)).collect()
     }
 
     /// Remembers that `server` has reached the first hop for `host`, and returns whether that hop is newly blocked. The
     /// host of a private request is never remembered, because it would be probed and shown.
-    pub(super) fn record_detour(&self, host: &str, port: u16, access: &AccessRequest, server: NodeId) -> bool {
+    pub(super) fn record_detour(
+        &self,
+        host: &str,
+        port: u16,
+        access: &AccessRequest,
+        server: NodeId,
+        fault: Fault,
+    ) -> bool {
         let mut blocked = self.blocked.lock();
         let name = self.first_hop_name(host, port);
         let used_at = Instant::now();
@@ -390,21 +398,15 @@ impl Routes {
         if blocked.len() >= BLOCKED_HOPS_MAX || names_private_host {
             return false;
         }
-        blocked.insert(name, BlockedHop { server, preferred: None, used_at, fault: None });
+        blocked.insert(name, BlockedHop { server, used_at, fault });
         true
-    }
-
-    pub(super) fn prefer_server(&self, host: &str, port: u16, server: NodeId) {
-        if let Some(hop) = self.blocked.lock().get_mut(&self.first_hop_name(host, port)) {
-            hop.preferred = Some(server);
-        }
     }
 
     /// Records why the first hop for `host` is still blocked. Returns false if the node no longer needs that hop.
     pub(super) fn confirm_blocked_hop(&self, host: &str, port: u16, fault: Fault) -> bool {
         match self.blocked.lock().get_mut(&self.first_hop_name(host, port)) {
             Some(hop) if hop.used_at.elapsed() < UNUSED_DETOUR_TTL => {
-                hop.fault = Some(fault);
+                hop.fault = fault;
                 true
             }
             _ => false,

@@ -7,15 +7,12 @@
 //!
 //! # A server without an uplink
 //!
-//! 1. If a connection to a mirror or the parent proxy fails or is late, this module asks the other servers for a stream
-//!    (`cluster/site/detour.rs`). `race.rs` keeps this node's own attempt running until the response is usable.
-//! 2. On the first server that can connect, `server/detour.rs` checks that server's rules, and forwards one request.
-//! 3. If that server's route fails, `failover.rs` repeats the request through the next server. `interception.rs`
-//!    does so if the route leads to a login page.
+//! 1. If a connection to a mirror or the parent proxy fails or is late, this module asks another server for a stream
+//!    (`cluster/site/detour.rs`). This node's own attempt keeps running until that server has responded.
+//! 2. If that server can connect, `server/detour.rs` checks its rules, and forwards one request.
+//! 3. If that server declines or its route fails, `failover.rs` repeats the request through the next one.
 
 mod failover;
-pub(in crate::upstream) mod interception;
-mod race;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,25 +20,26 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either};
 use imirror_protocol::NodeId;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::connect::{ConnectDeadline, Connector};
 use super::detour_slots::{SLOTS_MAX, Slots};
-use super::dial::{DOWN_HOST_CONNECT_TIMEOUT, DialProgress, SLOW_HOST_RESPONSE_TIME, is_no_connection};
-use super::next_hop::{DetourServer, NextHop};
+use super::dial::{DOWN_HOST_CONNECT_TIMEOUT, SLOW_HOST_RESPONSE_TIME, is_no_connection};
+use super::next_hop::NextHop;
 use super::pool::Connection;
 use super::stream::UpstreamStream;
-use crate::cluster::site::{AcceptedDetour, DeclinedDetour, DetourPurpose, DetourRequest, Site};
+use crate::cluster::site::{DeclinedDetour, DetourPurpose, DetourRequest, Site};
 use crate::fault::{Cause, Fault};
+use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
 use crate::rules::access::{AccessRequest, Content, InternalReach};
 use crate::upstream::limits::requester::Requester;
-use crate::upstream::routes::{BlockedHop, Routes};
-pub(in crate::upstream) use failover::ERROR_FROM_HOST;
-pub(in crate::upstream) use race::{DetourFailure, Usability};
-use race::{OwnRoute, RaceFailure};
+use crate::upstream::routes::Routes;
+pub(in crate::upstream) use failover::{DetourFailure, ERROR_FROM_HOST, is_route_failure};
 
 const OWN_ROUTE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Opens this node's detours through the other servers, and probes the routes that they replace.
 pub(in crate::upstream) struct Detours {
     routes: Arc<Routes>,
@@ -60,7 +58,6 @@ pub(in crate::upstream) struct Detour<'a> {
     pub(in crate::upstream) access: &'a AccessRequest,
     pub(in crate::upstream) requester: &'a Requester,
     pub(in crate::upstream) timeout: Duration,
-    pub(in crate::upstream) avoided_servers: &'a [NodeId],
 }
 
 impl Detours {
@@ -68,96 +65,99 @@ impl Detours {
         Self { routes, connector, exchanges: Arc::default(), tunnels: Arc::default() }
     }
 
-    /// Returns the result of `own`, which reports to `dial`. If that gets no connection, and `detour` is permitted,
-    /// returns the result of `use_detour` instead.
+    /// Returns the result of `own`. If that gets no connection or notifies `is_late`, and `detour` is permitted, returns
+    /// the result of `use_detour` instead.
     pub(in crate::upstream) async fn own_route_or_detour<'a, T: Send>(
         &self,
         detour: Option<Detour<'_>>,
-        dial: &DialProgress,
+        is_late: &Notify,
         own: BoxFuture<'_, Result<Connection, Fault>>,
         use_detour: impl Fn(Connection) -> BoxFuture<'a, Result<T, DetourFailure>> + Send + Sync,
-        usability: fn(&T) -> Usability,
+        has_route_failed: fn(&T) -> bool,
     ) -> Result<Either<Connection, T>, Fault> {
         let has_uplink = self.routes.has_uplink();
         let site = if !has_uplink || self.routes.has_other_servers() { self.routes.detour_site() } else { None };
         let detour = detour.filter(|it| self.routes.check_host_allowed(it.host, it.port).is_ok());
         let (Some(site), Some(detour)) = (site, detour) else { return own.await.map(Either::Left) };
-
-        let hop = self.routes.blocked_hop(detour.host, detour.port);
-        let route = if has_uplink {
-            match &hop {
-                Some(BlockedHop { fault: Some(_), .. }) => OwnRoute::Blocked,
-                Some(_) => OwnRoute::Doubtful,
-                None => OwnRoute::Working,
-            }
-        } else {
-            OwnRoute::Blocked
-        };
         if let Err(reason) = self.routes.check_detour_allowed(detour.access) {
-            // With `through_peers = "nothing"`, a failure is an ordinary outage, in which clients get stale copies.
-            let uses_peers = self.routes.uses_peers();
-            return own.await.map(Either::Left).map_err(|fault| {
-                if !is_no_connection(&fault) {
-                    return fault;
-                }
-                match (has_uplink, uses_peers) {
-                    (true, false) => fault,
-                    (false, true) => Fault::forbidden(format!("this server has no uplink, and {reason}")),
-                    _ => Fault { no_peer_reason: Some(reason.into()), ..fault },
-                }
-            });
+            return own.await.map(Either::Left).map_err(|fault| self.explain_missing_detour(fault, reason));
         }
 
-        // While the node holds back a peer's result, upstream is not silent, and a client must not get a stale copy.
-        let held_back = || detour.requester.count_queued();
-        let open = |excluded| self.open_detour(site, detour, excluded).boxed();
-        let use_detour = |first| {
-            let result = failover::use_working_server(first, open, use_detour, usability).boxed();
-            result.map(|result| result.map(|(server, result)| (server, result, held_back())))
-        };
-        match race::race(route, dial, own, open(Vec::new()), use_detour, |(_, result, _)| usability(result)).await {
-            Ok(Either::Left(connection)) => Ok(Either::Left(connection)),
-            Ok(Either::Right((server, result, _))) => {
-                let is_newly_blocked = self.routes.record_detour(detour.host, detour.port, detour.access, server);
-                if is_newly_blocked && has_uplink {
-                    let probe =
-                        probe_own_route(self.routes.clone(), self.connector.clone(), detour.host.into(), detour.port);
-                    tasks::spawn("probe a blocked route", probe);
-                }
-                if usability(&result) == Usability::Usable {
-                    self.routes.prefer_server(detour.host, detour.port, server);
-                }
-                Ok(Either::Right(result))
-            }
-            Err(RaceFailure::Own(fault) | RaceFailure::Both(_, DetourFailure::Failed(fault))) => Err(fault),
-            Err(RaceFailure::Both(own, DetourFailure::Declined(declined))) => {
-                let no_connection = |detail: &str| {
-                    Fault::new(Cause::NoConnection { address: detour.host.into(), detail: detail.into() })
-                };
-                let own = own.or(hop.and_then(|hop| hop.fault)).unwrap_or_else(|| no_connection("no response"));
-                Err(match (declined.refusal, declined.outage) {
-                    (Some(refusal), None) if route == OwnRoute::Blocked => Fault::forbidden(refusal),
-                    (Some(refusal), Some(outage)) if route == OwnRoute::Blocked => {
-                        Fault::forbidden_during_outage(refusal, outage)
+        let is_blocked = !self.routes.has_own_route(detour.host, detour.port);
+        if is_blocked {
+            is_late.notify_one();
+        }
+        let through_peers = self.send_through_peers(site, detour, use_detour, has_route_failed);
+        let attempts = [own.map(Either::Left).boxed(), through_peers.map(Either::Right).boxed()];
+        let mut attempts = HedgedAttempts::new(Duration::ZERO, attempts);
+        let mut own_fault = self.routes.blocked_hop(detour.host, detour.port).map(|hop| hop.fault);
+        let mut peer_result = Err(DetourFailure::Declined(DeclinedDetour::default()));
+        while let Some(result) = attempts.next_with_timer(|_| is_late.notified()).await {
+            match result {
+                Either::Left(Err(fault)) if is_no_connection(&fault) => own_fault = Some(fault),
+                Either::Left(result) => return result.map(Either::Left),
+                Either::Right(result) => {
+                    let has_succeeded = result.as_ref().is_ok_and(|(_, response)| !has_route_failed(response));
+                    peer_result = result;
+                    // A peer's failure must not end a request that this node may still serve itself.
+                    if has_succeeded || is_blocked {
+                        break;
                     }
-                    // The host may just be down, in which case the client can get a stale copy.
-                    (Some(refusal), _) => Fault { no_peer_reason: Some(refusal.into()), ..own },
-                    (None, Some(outage)) if !has_uplink => no_connection(&outage),
-                    (None, _) => own,
-                })
+                }
             }
+        }
+
+        let no_connection =
+            |detail: &str| Fault::new(Cause::NoConnection { address: detour.host.into(), detail: detail.into() });
+        let own_fault = own_fault.unwrap_or_else(|| no_connection("no response"));
+        match peer_result {
+            Ok((server, response)) => {
+                self.record_detour(detour, server, own_fault);
+                Ok(Either::Right(response))
+            }
+            Err(DetourFailure::Failed(fault)) => Err(fault),
+            Err(DetourFailure::Declined(declined)) => Err(match (declined.refusal, declined.outage) {
+                (Some(refusal), None) if is_blocked => Fault::forbidden(refusal),
+                (Some(refusal), Some(outage)) if is_blocked => Fault::forbidden_during_outage(refusal, outage),
+                // The host may just be down, in which case the client can get a stale copy.
+                (Some(refusal), _) => Fault { no_peer_reason: Some(refusal.into()), ..own_fault },
+                (None, Some(outage)) if !has_uplink => no_connection(&outage),
+                (None, _) => own_fault,
+            }),
         }
     }
 
-    async fn open_detour(
+    /// Adds the `reason` why no detour is permitted to a fault that a detour could have avoided.
+    fn explain_missing_detour(&self, fault: Fault, reason: String) -> Fault {
+        if !is_no_connection(&fault) {
+            return fault;
+        }
+        // With `through_peers = "nothing"`, a failure is an ordinary outage, in which clients get stale copies.
+        match (self.routes.has_uplink(), self.routes.uses_peers()) {
+            (true, false) => fault,
+            (false, true) => Fault::forbidden(format!("this server has no uplink, and {reason}")),
+            _ => Fault { no_peer_reason: Some(reason.into()), ..fault },
+        }
+    }
+
+    fn record_detour(&self, Detour { host, port, access, .. }: Detour<'_>, server: NodeId, own_fault: Fault) {
+        let is_newly_blocked = self.routes.record_detour(host, port, access, server, own_fault);
+        if is_newly_blocked && self.routes.has_uplink() {
+            let probe = probe_own_route(self.routes.clone(), self.connector.clone(), host.into(), port);
+            tasks::spawn("probe a blocked route", probe);
+        }
+    }
+
+    /// Tries the other servers, beginning with the one that has provided the last detour.
+    async fn send_through_peers<'a, T: Send>(
         &self,
         site: &Site,
-        detour: Detour<'_>,
-        excluded: Vec<NodeId>,
-    ) -> Result<(NodeId, Connection), DetourFailure> {
-        let Detour { host, port, purpose, access, requester, .. } = detour;
+        Detour { host, port, purpose, access, requester, timeout }: Detour<'_>,
+        use_detour: impl Fn(Connection) -> BoxFuture<'a, Result<T, DetourFailure>> + Send + Sync,
+        has_route_failed: fn(&T) -> bool,
+    ) -> Result<(NodeId, T), DetourFailure> {
         let slots = if purpose == DetourPurpose::Tunnel { &self.tunnels } else { &self.exchanges };
-        let deadline = Instant::now() + detour.timeout;
+        let deadline = Instant::now() + timeout;
         let slot = match slots.try_take(access.client) {
             Some(slot) => slot,
             None => {
@@ -171,7 +171,9 @@ impl Detours {
                 })?
             }
         };
-        let request = DetourRequest {
+        let slot = &Arc::new(slot);
+
+        let request = &DetourRequest {
             host: host.into(),
             port,
             purpose,
@@ -179,22 +181,18 @@ impl Detours {
             access: access.for_peer(),
             needs_public_address: self.routes.needs_public_address(host),
         };
-        let preferred = self.routes.blocked_hop(host, port).and_then(|hop| hop.preferred);
-        let opening = async {
-            let skipped = [&excluded[..], detour.avoided_servers].concat();
-            let opened = site.open_detour(&request, preferred, &skipped).await;
-            // A request without any detour would make the host count as down.
-            if opened.is_err() && excluded.is_empty() && !skipped.is_empty() {
-                return site.open_detour(&request, preferred, &[]).await;
-            }
-            opened
+        let use_detour = &use_detour;
+        let send_through = |server| async move {
+            let opened = timeout_at(deadline, site.open_detour(server, request)).await.ok().flatten();
+            let stream = opened.unwrap_or(Err(DeclinedDetour::default())).map_err(DetourFailure::Declined)?;
+            requester.record_activity();
+            let stream = UpstreamStream::detour(stream, slot.clone());
+            let hop = NextHop::Peer(site.node_display_name(server));
+            Ok((server, use_detour(Connection { stream, hop }).await?))
         };
-        let opened = timeout_at(deadline, opening).await;
-        let AcceptedDetour { server, stream } =
-            opened.unwrap_or(Err(DeclinedDetour::default())).map_err(DetourFailure::Declined)?;
-        requester.record_activity();
-        let hop = NextHop::Peer(DetourServer { node: server, name: site.node_display_name(server) });
-        Ok((server, Connection { stream: UpstreamStream::detour(stream, slot), hop }))
+        let servers = site.detour_servers(self.routes.detour_server(host, port));
+        let attempts = servers.into_iter().map(|server| send_through(server).boxed()).collect();
+        failover::use_working_server(attempts, has_route_failed).await
     }
 }
 
