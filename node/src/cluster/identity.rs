@@ -87,13 +87,12 @@ impl Identity {
     pub fn load(state_dir: &Path, token: &Token) -> anyhow::Result<Self> {
         let path = state_dir.join(KEY_FILE_NAME);
         let key = match read_key_file(&path) {
-            Ok(bytes) => KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(bytes), &PKCS_ED25519)
-                .map_err(|_| {
-                    anyhow!(
-                        "{} is not a valid Ed25519 key. Remove the file to start this node with a new identity",
-                        path.display()
-                    )
-                })?,
+            Ok(bytes) => decode_key(bytes).with_context(|| {
+                format!(
+                    "{} is not a valid Ed25519 key. Remove the file to start this node with a new identity",
+                    path.display()
+                )
+            })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Self::generate(state_dir, token);
             }
@@ -275,6 +274,15 @@ pub fn save_site_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow
 /// the file, so that the service user can read the file.
 pub fn write_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace_file(path, bytes, FileMode::Private, Durability::Synced)
+}
+
+/// Returns whether `state_dir` has a node's valid private key.
+pub fn has_node_key(state_dir: &Path) -> bool {
+    read_key_file(&state_dir.join(KEY_FILE_NAME)).ok().and_then(decode_key).is_some()
+}
+
+fn decode_key(bytes: Vec<u8>) -> Option<KeyPair> {
+    KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(bytes), &PKCS_ED25519).ok()
 }
 
 fn read_key_file(path: &Path) -> io::Result<Vec<u8>> {

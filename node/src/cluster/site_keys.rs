@@ -77,6 +77,11 @@ pub fn site_public_key(token: &Token) -> Result<SiteKey, InvalidKeySeed> {
     Ok(SiteSigningKeys::from_token(token)?.current.public_key())
 }
 
+/// Returns whether a server has saved the signing key of `token` in `state_dir`.
+pub fn has_saved_key_of(state_dir: &Path, token: &Token) -> bool {
+    read_signing_key_seeds(&site_keys_path(state_dir)).contains(&token.node_list_signing_seed())
+}
+
 /// Deletes all site keys except the key of `token` from `state_dir`, and returns the number of deleted keys. A running
 /// node keeps the deleted keys until it restarts.
 ///

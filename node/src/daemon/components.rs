@@ -104,7 +104,7 @@ impl Components {
                 config.state_dir.display()
             )
         })?;
-        super::state_dir::check_for_foreign_files(&config.state_dir)?;
+        super::state_dir::claim_state_dir(&config.state_dir, config.site.token.as_ref())?;
         warn_if_root_uses_another_users_cache(&config.cache_dir);
         let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };

@@ -10,6 +10,9 @@ use std::path::Path;
 
 use super::files::TEMPORARY_FILE_SUFFIX;
 
+/// An empty file that identifies a state directory even after its keys have been deleted.
+pub const STATE_MARKER_NAME: &str = "imirror-state";
+
 /// The files that this version or an earlier one writes in `state_dir`.
 pub const STATE_FILE_NAMES: &[&str] = &[
     "access.log",
@@ -20,6 +23,7 @@ pub const STATE_FILE_NAMES: &[&str] = &[
     "control.sock.public",
     "countme",
     "history",
+    STATE_MARKER_NAME,
     "known-nodes",
     "missing-restrictions",
     "names",

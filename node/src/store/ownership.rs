@@ -48,27 +48,13 @@ fn find_foreign_file(dir: &Path, kind: DirectoryKind) -> Option<PathBuf> {
             return find_foreign_file(&path, subdirectory);
         }
         let is_harmless = if kind.is_own_file(&name) {
-            // A running node writes to `catalogue/` before it notices that its directory has been emptied.
-            if kind == DirectoryKind::Catalogue {
-                is_from_catalogue(&path)
-            } else {
-                is_left_by_interrupted_start(&path)
-            }
+            is_left_by_interrupted_start(&path)
         } else {
             // Any subdirectory of the cache can be a mount point.
             kind == DirectoryKind::Cache || name == "lost+found"
         };
         if is_harmless { None } else { Some(path) }
     })
-}
-
-/// Most names in `catalogue/` contain a digest. The other files are empty lists, or list URLs.
-fn is_from_catalogue(path: &Path) -> bool {
-    const ORDINARY_NAME_BYTES_MAX: usize = 32;
-    const URL_OFFSET_MAX: usize = 8;
-    let starts_with_url = |bytes: &[u8]| bytes.windows(4).take(URL_OFFSET_MAX).any(|window| window == b"http");
-    let has_digest = path.file_name().is_some_and(|name| name.len() > ORDINARY_NAME_BYTES_MAX);
-    has_digest || read_sample(path).is_some_and(|bytes| matches!(bytes[..], [] | [0]) || starts_with_url(&bytes))
 }
 
 /// The first start writes only empty files and the format marker before the directory counts as a cache. A power cut
@@ -119,6 +105,13 @@ mod tests {
             assert_eq!(fs::read_to_string(path).unwrap(), "the only copy");
             assert_eq!(list(dir.path()).count(), 1, "{name}");
         }
+    }
+
+    #[tokio::test]
+    async fn foreign_list_of_urls_in_the_catalogue_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), "catalogue/roots", "https://example.org/\n");
+        assert!(Store::open(example_store_options(&dir, &Clock::system())).is_err());
     }
 
     #[tokio::test]

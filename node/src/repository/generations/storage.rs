@@ -128,8 +128,11 @@ impl MetadataDir {
     }
 
     pub(super) fn save_top_level_metadata(&self, object: &ContentId, bytes: &[u8]) -> io::Result<()> {
-        // The directory is missing if the cache was read-only at startup, or has been emptied since.
-        let _ = fs::create_dir(&self.path);
+        // The directory is missing if the cache was read-only at startup, or has been emptied since. Until the store has
+        // restored its marker, the next start would take these files for somebody else's.
+        if self.path.with_file_name("format").exists() {
+            let _ = fs::create_dir(&self.path);
+        }
         fs::write(self.path.join(saved_metadata_file_name(object)), bytes)
     }
 
