@@ -444,7 +444,7 @@ impl Index {
             totals.insert("objects", count)?;
             totals.insert("bytes", bytes)?;
             sums = deltas.write(&mut totals)?;
-            entry_bytes = entry_bytes::write_total(&mut totals, entry_bytes, count)?;
+            totals.insert(entry_bytes::TOTAL_KEY, entry_bytes)?;
         }
         write.commit()?;
         let mut pending = self.lock_pending();

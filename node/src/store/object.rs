@@ -5,6 +5,7 @@ use std::{fmt, io};
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use imirror_common::by_digest::DigestRequest;
+use imirror_common::digest::Algorithm;
 use serde::{Deserialize, Serialize};
 
 use super::files::{verify_checksum, with_checksum};
@@ -182,7 +183,6 @@ pub(super) struct EntryOnDisk {
     pub(super) size: u64,
     status: u16,
     fields: Vec<(String, Vec<u8>)>,
-    /// A digest that earlier releases cannot decode is left out, and is read from the URL or computed again.
     digest: Option<Digest>,
     stored_at: Timestamp,
     confirmed_at: Timestamp,
@@ -203,7 +203,7 @@ impl From<&CacheEntry> for EntryOnDisk {
             size: entry.size,
             status,
             fields: headers,
-            digest: entry.digest.clone().filter(Digest::is_known_to_all_releases),
+            digest: entry.digest.clone(),
             stored_at: entry.stored_at,
             confirmed_at: entry.revalidated_at(),
             used_at: entry.last_used_at(),
@@ -263,11 +263,11 @@ impl EntryOnDisk {
     }
 }
 
-/// Returns the digest that [`EntryOnDisk`] has left out. Only a package has been verified against the digest in its
-/// URL, because earlier releases cache such a URL as other content, without checking the digest.
+/// Returns the digest of a snap, which releases up to 0.15.0 leave out of its entry. Only a package has been verified
+/// against the digest in its URL, because the earliest releases cache such a URL as other content.
 fn omitted_digest(url: &str, class: ContentClass) -> Option<Digest> {
     let digest = DigestRequest::from_cache_url(url)?.digest;
-    (class == ContentClass::Package && !digest.is_known_to_all_releases()).then_some(digest)
+    (class == ContentClass::Package && digest.algorithm() == Algorithm::Sha3_384).then_some(digest)
 }
 
 pub(super) fn encode_status_and_headers(head: &CachedResponseHead) -> (u16, Vec<(String, Vec<u8>)>) {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn snap_is_stored_and_counted_as_earlier_releases_expect() {
+    fn snap_of_an_earlier_release_gets_its_digest_from_its_url() {
         let request = DigestRequest::parse(&format!("/sha3-384:{}/example.org/a_1.snap", "1".repeat(96))).unwrap();
         let url = request.cache_url().unwrap();
         let now = Timestamp::default();
@@ -322,8 +322,8 @@ mod tests {
             let metadata =
                 NewObjectMetadata { digest, ..NewObjectMetadata::new(url.clone(), url.key_hash(), class, head, None) };
             let on_disk = EntryOnDisk::from(&CacheEntry::new(&metadata, ObjectId([0; 32]), 1, now));
-            assert_eq!(on_disk.digest, None);
-            assert_eq!(on_disk.into_entry(now).unwrap().digest, metadata.digest);
+            assert_eq!(on_disk.digest, metadata.digest);
+            assert_eq!(EntryOnDisk { digest: None, ..on_disk }.into_entry(now).unwrap().digest, metadata.digest);
         }
     }
 }

@@ -21,7 +21,7 @@ pub enum Algorithm {
     OstreeFile,
     /// Go's `h1`: the SHA-256 of a listing of the files in a module's ZIP archive.
     GoModule,
-    /// The digest of snaps. See [`Digest::is_known_to_all_releases`].
+    /// The digest of snaps.
     Sha3_384,
     /// The SHA-1 of the control section of an Alpine package whose data matches that section.
     ApkIdentity,
@@ -103,20 +103,13 @@ impl Digest {
         !matches!(self.algorithm, Algorithm::Md5 | Algorithm::Sha1 | Algorithm::ApkIdentity)
     }
 
-    /// Returns false for an algorithm that earlier releases cannot decode. They would ban a peer that offers content
-    /// under the key of such a digest, and would take an index entry with it for corruption. The content is therefore
-    /// cached only under its URL. A snap's [cache URL](crate::by_digest) contains the digest, and an Alpine package is
-    /// hashed again when it is opened.
-    pub fn is_known_to_all_releases(&self) -> bool {
-        !matches!(self.algorithm, Algorithm::Sha3_384 | Algorithm::ApkIdentity)
-    }
-
     /// Returns the cache key for content with this digest, independent of its URL. Returns `None` unless the digest is
-    /// collision-resistant and [known to all releases](Self::is_known_to_all_releases).
+    /// collision-resistant. Snaps have none either, because stores and peers of 0.15.0 know them only by their
+    /// [cache URL](crate::by_digest), which contains the digest.
     pub fn content_cache_key(&self) -> Option<KeyHash> {
         // The cache key of a digest cannot collide with the cache key of a URL, because no URL starts with an
         // algorithm name.
-        (self.is_collision_resistant() && self.is_known_to_all_releases())
+        (self.is_collision_resistant() && self.algorithm != Algorithm::Sha3_384)
             .then(|| KeyHash::of(self.to_string().as_bytes()))
     }
 

@@ -3,13 +3,13 @@
 
 use std::sync::atomic::Ordering;
 
-use redb::{ReadableTable, Table};
+use redb::ReadableTable;
 
 use super::database::TOTALS_TABLE;
 use super::{Index, migration};
 
 /// The database key of the total. It must never change.
-const TOTAL_KEY: &str = "entry bytes";
+pub(super) const TOTAL_KEY: &str = "entry bytes";
 
 impl Index {
     /// Returns the disk space that the entries in the on-disk index need apart from their objects, in bytes.
@@ -25,14 +25,6 @@ impl Index {
         });
         self.entry_bytes.store(total.unwrap_or(0), Ordering::Relaxed);
     }
-}
-
-/// Stores and returns the total for an index with `objects` objects. An empty index resets the total, which becomes too
-/// large if an earlier version of imirror removes entries.
-pub(super) fn write_total(totals: &mut Table<'_, &str, u64>, bytes: u64, objects: u64) -> Result<u64, redb::Error> {
-    let bytes = if objects == 0 { 0 } else { bytes };
-    totals.insert(TOTAL_KEY, bytes)?;
-    Ok(bytes)
 }
 
 #[cfg(test)]
