@@ -34,8 +34,9 @@ pub mod vendor;
 pub mod versioned_packages;
 pub mod wait;
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use ring::digest::{SHA256, digest};
 
@@ -81,4 +82,11 @@ pub fn find_files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
         }
     }
     found
+}
+
+/// Compresses `bytes`, which must fit into a pipe.
+pub fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut gzip = Command::new("gzip").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    gzip.stdin.take().unwrap().write_all(bytes).unwrap();
+    gzip.wait_with_output().unwrap().stdout
 }

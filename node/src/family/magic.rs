@@ -29,27 +29,38 @@ const HTML_START_TAGS: [&str; 9] =
 /// requires and is not an HTML page. A few bytes are enough for most file types, but an HTML page can start with
 /// several hundred bytes of comments.
 pub fn first_bytes_match_file_type(url: &Url, first_bytes: &[u8]) -> bool {
+    let is_at_start = |magic: &&[u8]| first_bytes.iter().zip(magic.iter()).all(|(actual, expected)| actual == expected);
+    magic_numbers_of(url).is_none_or(|magic_numbers| magic_numbers.iter().any(is_at_start)) && !is_html(first_bytes)
+}
+
+/// Returns whether `first_bytes` begins with a whole magic number of the file type of `url`. That of XML does not count,
+/// because it says nothing about the document.
+pub(super) fn has_magic_number(url: &Url, first_bytes: &[u8]) -> bool {
+    let is_at_start = |magic: &&[u8]| first_bytes.starts_with(magic) && !magic.ends_with(b"<");
+    magic_numbers_of(url).is_some_and(|magic_numbers| magic_numbers.iter().any(is_at_start))
+}
+
+fn magic_numbers_of(url: &Url) -> Option<&'static [&'static [u8]]> {
     let url_path = UrlPath::from_url(url);
     // Only the last file extension determines the expected magic bytes, so a signature such as `a.pkg.tar.zst.sig` is
     // not expected to be zstd data.
-    let known_types =
+    let mut known_types =
         Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&GENERIC_MAGIC_NUMBERS);
-    let magic_numbers =
-        known_types.into_iter().find(|(suffixes, _)| suffixes.iter().any(|suffix| url_path.name.ends_with(suffix)));
-    let is_at_start = |magic: &&[u8]| first_bytes.iter().zip(magic.iter()).all(|(actual, expected)| actual == expected);
-    magic_numbers.is_none_or(|(_, magic_numbers)| magic_numbers.iter().any(is_at_start)) && !is_html(first_bytes)
+    let (_, magic_numbers) =
+        known_types.find(|(suffixes, _)| suffixes.iter().any(|suffix| url_path.name.ends_with(suffix)))?;
+    Some(magic_numbers)
 }
 
 /// A kind of repository file whose name is also common for private files, such as `users.db` and `secret.asc`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AmbiguousFile {
+pub(super) enum AmbiguousFile {
     PackageDatabase,
     PublicKeyOrSignature,
 }
 
 impl AmbiguousFile {
     /// Returns `None` if the URL alone shows whether the file belongs to a repository.
-    pub fn of_url(url: &Url) -> Option<Self> {
+    pub(super) fn of_url(url: &Url) -> Option<Self> {
         let url_path = UrlPath::from_url(url);
         let name = url_path.name.to_ascii_lowercase();
         match name.rsplit_once('.')?.1 {
@@ -62,7 +73,7 @@ impl AmbiguousFile {
     }
 
     /// Returns whether a file of this kind can start with `first_bytes`.
-    pub fn can_start_with(self, first_bytes: &[u8]) -> bool {
+    pub(super) fn can_start_with(self, first_bytes: &[u8]) -> bool {
         match self {
             Self::PackageDatabase => {
                 let compressions = [&b"\x1f\x8b"[..], b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd", b"BZh", b"\x04\x22\x4d\x18"];
@@ -83,15 +94,7 @@ impl AmbiguousFile {
 
 /// Returns whether `first_bytes` is the start of an HTML or XHTML page.
 pub fn is_html(first_bytes: &[u8]) -> bool {
-    let mut rest = first_bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(first_bytes).trim_ascii_start();
-    // Skip the XML declaration and any comments.
-    for (begin, end) in [(&b"<?"[..], &b"?>"[..]), (b"<!--", b"-->")].iter().cycle().take(16) {
-        if rest.starts_with(begin)
-            && let Some(at) = rest.windows(end.len()).position(|window| window == *end)
-        {
-            rest = rest[at + end.len()..].trim_ascii_start();
-        }
-    }
+    let rest = skip_comments(first_bytes, &[("<?", "?>"), ("<!--", "-->")]);
     let is_at_start = |tag: &&str| {
         let name = rest.get(..tag.len());
         let next = rest.get(tag.len());
@@ -100,6 +103,17 @@ pub fn is_html(first_bytes: &[u8]) -> bool {
             && next.is_some_and(|next| !next.is_ascii_alphanumeric())
     };
     HTML_START_TAGS.iter().any(is_at_start)
+}
+
+/// Skips a byte order mark, white space, and all complete comments with one of these `delimiters`.
+pub(super) fn skip_comments<'t>(text: &'t [u8], delimiters: &[(&str, &str)]) -> &'t [u8] {
+    let mut rest = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text).trim_ascii_start();
+    while let Some((_, end)) = delimiters.iter().find(|(begin, _)| rest.starts_with(begin.as_bytes()))
+        && let Some(at) = rest.windows(end.len()).position(|window| window == end.as_bytes())
+    {
+        rest = rest[at + end.len()..].trim_ascii_start();
+    }
+    rest
 }
 
 #[cfg(test)]

@@ -187,12 +187,7 @@ impl UpstreamBody {
     /// # Errors
     /// The same as for [`Self::next_chunk`].
     pub(super) async fn buffer_whole_body(&mut self) -> Result<(), Fault> {
-        let mut buffer = BytesMut::new();
-        while let Some(chunk) = self.next_chunk().await? {
-            buffer.extend_from_slice(&chunk);
-        }
-        self.first_chunk = Some(buffer.freeze()).filter(|buffer| !buffer.is_empty());
-        Ok(())
+        self.peek(usize::MAX).await.map(drop)
     }
 
     /// Keeps `permit` until the body is dropped.
@@ -243,8 +238,24 @@ impl UpstreamBody {
     /// # Errors
     /// The same as for [`Self::next_chunk`].
     pub async fn peek_first_chunk(&mut self) -> Result<Bytes, Fault> {
-        self.first_chunk = self.next_chunk().await?;
-        Ok(self.first_chunk.clone().unwrap_or_default())
+        self.peek(1).await
+    }
+
+    /// Returns at least `bytes_min` bytes of the body without consuming them, or all of a shorter body.
+    ///
+    /// # Errors
+    /// The same as for [`Self::next_chunk`].
+    pub(super) async fn peek(&mut self, bytes_min: usize) -> Result<Bytes, Fault> {
+        let mut start = self.next_chunk().await?.unwrap_or_default();
+        while start.len() < bytes_min
+            && let Some(chunk) = self.next_chunk().await?
+        {
+            let mut joined = BytesMut::from(start);
+            joined.extend_from_slice(&chunk);
+            start = joined.freeze();
+        }
+        self.first_chunk = Some(start.clone()).filter(|start| !start.is_empty());
+        Ok(start)
     }
 
     /// Returns the next chunk of the body, or `None` at its end.

@@ -198,12 +198,36 @@ impl HttpTransport {
         exchange::send_request_on_connection(connection, request, body, self.read_max).await
     }
 
-    /// Checks that the response in `exchange` matches `request`, and puts its body under the rate limit.
+    /// Returns the response in `exchange` if it matches `request`, without any content that the client must not get.
     pub(super) async fn validate(
         &self,
         request: OutgoingRequest<'_>,
         exchange: Exchange,
     ) -> Result<UpstreamResponse, Fault> {
+        let mut response = self.check_response(&request, exchange)?;
+        if request.head.method() == Method::GET {
+            let repeat = |headers| self.repeat_with_headers(&request, headers).boxed();
+            withhold_other_content(&self.routes, &request, &mut response, repeat).boxed().await?;
+        }
+        Ok(response)
+    }
+
+    /// Sends `original` again with other `headers`. The request does not wait for the host's limiter, because the
+    /// response to `original` may occupy the last place there.
+    async fn repeat_with_headers(
+        &self,
+        original: &OutgoingRequest<'_>,
+        headers: HeaderMap,
+    ) -> Result<UpstreamResponse, Fault> {
+        let requester = Requester::for_all_clients(&original.access);
+        let request = Request::new(Method::GET, original.url.clone(), headers, requester);
+        let (request, _) = self.prepare(request, original.sender).await?;
+        let exchange = self.exchange(&request, None).await?;
+        self.check_response(&request, exchange)
+    }
+
+    /// Checks that the response in `exchange` matches `request`, and puts its body under the rate limit.
+    fn check_response(&self, request: &OutgoingRequest<'_>, exchange: Exchange) -> Result<UpstreamResponse, Fault> {
         let Exchange { response, hop, tickets } = exchange;
         if let NextHop::Direct(address) = hop {
             self.host_health.record_address_response(&request.host, address);
@@ -229,11 +253,7 @@ impl HttpTransport {
             UpstreamBody::new(source, &headers, tickets, request.host.clone(), rate.clone(), request.timeouts.stall);
         strip_hop_by_hop(&mut headers);
         headers.remove(ERROR_FROM_HOST);
-        let mut response = UpstreamResponse { status, headers, body, url: request.url, via: hop };
-        if request.head.method() == Method::GET {
-            withhold_other_content(&self.routes, &request.access, request.reach, &mut response).boxed().await?;
-        }
-        Ok(response)
+        Ok(UpstreamResponse { status, headers, body, url: request.url.clone(), via: hop })
     }
 
     /// Sends an idempotent request without a body on a connection of its own. `ticket` is the request's place in the

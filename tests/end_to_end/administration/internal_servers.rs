@@ -6,7 +6,7 @@ use std::process::Command;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::run_command;
+use imirror_tests::{gzip, run_command, sha256_hex};
 
 const PACKAGE: &[u8] = b"!<arch>\n";
 
@@ -16,6 +16,10 @@ fn start_server(address: &str) -> Origin {
     server.put("/pool/a_1_all.deb", Page::new(PACKAGE.to_vec()));
     server.put("/salaries", Page::new(PACKAGE.to_vec()));
     server
+}
+
+fn with_gzip_coding(content: &[u8]) -> Page {
+    Page::new(gzip(content)).with_header("Content-Encoding: gzip")
 }
 
 fn redirect_to(url: String) -> Page {
@@ -90,6 +94,79 @@ fn internal_web_page_is_withheld_even_under_the_name_of_a_package() {
         }
         wiki.put("/pool/b_1_all.deb", labelled(PACKAGE));
         assert_eq!(node.get(&wiki.url("/pool/b_1_all.deb")).body, PACKAGE);
+    });
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn application_that_ignores_the_end_of_a_path_reveals_no_content() {
+    with_loopback_only(|| {
+        // The range that begins at byte 12 looks like an index.
+        const REPORT: &[u8] = b"name,salary\nPackage: staff,1\n";
+        let application = start_server("10.30.0.2");
+        application.set_handler(|request| match request.path.split('/').nth(1).unwrap() {
+            "gzip" => with_gzip_coding(REPORT),
+            "brotli" => Page::new(b"\x0b\x02\x80staff\x03".to_vec()).with_header("Content-Encoding: br"),
+            "mislabelled" => Page::new(REPORT.to_vec()).with_header("Content-Encoding: gzip"),
+            "redirect" => Page::new(REPORT.to_vec()).with_status(302).with_header("Location: /login"),
+            _ => Page::new(REPORT.to_vec()).with_header("Content-Type: application/octet-stream"),
+        });
+        let node = Node::start(&[], "");
+        let by_hash = format!("by-hash/SHA256/{}", sha256_hex(b"other"));
+        for name in ["a.rpm", "InRelease", "Packages.gz", "repodata/repomd.xml", "simple/a/", "EFI/BOOT/a", &by_hash] {
+            for directory in ["plain", "gzip", "brotli", "mislabelled", "redirect"] {
+                let url = application.url(&format!("/{directory}/{name}"));
+                for headers in [&[][..], &["Cookie: a=b"], &["Cookie: a=b", "Range: bytes=12-"]] {
+                    let response = node.get_with_headers(&url, headers);
+                    let text = String::from_utf8_lossy(&response.body);
+                    assert!(response.status >= 300 && !text.contains("staff"), "{url} {headers:?}: {text}");
+                }
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn ranges_codings_and_digests_of_an_internal_repository_need_no_setting() {
+    with_loopback_only(|| {
+        let mirror = start_server("10.30.0.2");
+        let node = Node::start(&[], "");
+        let index = [&b"\0ZCK1"[..], &[b'a'; 20_000]].concat();
+        mirror.put("/repodata/primary.xml.zck", Page::new(index.clone()));
+        for (range, expected) in [("0-0", &index[..1]), ("0-99", &index[..100]), ("15000-", &index[15_000..])] {
+            let range = format!("Range: bytes={range}");
+            for headers in [&[&*range, "Cookie: a=b"][..], &[&range]] {
+                let response = node.get_with_headers(&mirror.url("/repodata/primary.xml.zck"), headers);
+                assert!(response.status == 206 && response.body == expected, "{headers:?}: {}", response.status);
+            }
+        }
+
+        let tests_of_start = || {
+            let mut requests = mirror.all_requests();
+            requests.retain(|request| request.headers.get("range").is_some_and(|range| range == "bytes=0-4095"));
+            requests.len()
+        };
+        let before = tests_of_start();
+        let headers = ["Range: bytes=9000-", "Cookie: a=b"];
+        assert_eq!(node.get_with_headers(&mirror.url("/repodata/primary.xml.zck"), &headers).status, 206);
+        assert_eq!(tests_of_start(), before);
+
+        let configuration = br#"{"any":"text"}"#;
+        let digest = sha256_hex(configuration);
+        let stored = format!("/storage/{digest}/data");
+        mirror.put(&stored, Page::new(configuration.to_vec()));
+        for (path, page) in [
+            ("/noarch/repodata.json", with_gzip_coding(br#"{"info":{"subdir":"noarch"}}"#)),
+            ("/simple/a/", with_gzip_coding(b"<html><a href='a-1.tar.gz'>").with_header("Content-Type: text/html")),
+            ("/simple/b/", Page::new(b"<html><a href='b-1.tar.gz'>".to_vec()).with_header("Content-Type: text/html")),
+            ("/flat/Packages.gz", with_gzip_coding(b"Package: a\n")),
+            ("/flat/Packages", Page::new(Vec::new())),
+            (&format!("/v2/a/blobs/sha256:{digest}"), redirect_to(mirror.url(&stored))),
+        ] {
+            mirror.put(path, page);
+            assert_eq!(node.get(&mirror.url(path)).status, 200, "{path}");
+        }
     });
 }
 

@@ -1,8 +1,6 @@
 //! Tests that one client's server cannot harm clients of other servers, and that content with a wrong digest never
 //! arrives whole.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
 use std::thread;
 
 use imirror_tests::http::Connection;
@@ -10,19 +8,13 @@ use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository}
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::site::start_site_for_origins;
-use imirror_tests::{pseudo_random_bytes, sha256_hex};
+use imirror_tests::{gzip, pseudo_random_bytes, sha256_hex};
 
 const ONLY_IF_CACHED: &str = "Cache-Control: only-if-cached";
 
 /// Returns a path that claims the digest of `body`.
 fn claiming_path(directory: &str, body: &[u8]) -> String {
     format!("/{directory}/dists/stable/main/by-hash/SHA256/{}", sha256_hex(body))
-}
-
-fn gzip(bytes: &[u8]) -> Vec<u8> {
-    let mut gzip = Command::new("gzip").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    gzip.stdin.take().unwrap().write_all(bytes).unwrap();
-    gzip.wait_with_output().unwrap().stdout
 }
 
 #[test]

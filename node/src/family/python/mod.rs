@@ -6,6 +6,7 @@ use imirror_common::layout::digest_in_pypi_path;
 use super::classify::{PathClassification, stem_before_suffix};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
+use crate::content::Url;
 
 #[derive(Debug)]
 pub(super) struct PythonRules;
@@ -52,6 +53,14 @@ impl FamilyRules for PythonRules {
     }
 }
 
+/// Returns whether `url` is the page of one project in a Python index.
+pub fn is_python_project_page(url: &Url) -> bool {
+    let mut segments = url.path().trim_end_matches('/').rsplit('/');
+    let has_extension = segments.next().is_some_and(|name| name.contains('.'));
+    let is_page = url.path().ends_with('/') || !has_extension;
+    is_page && matches!(segments.next(), Some("simple" | "+simple"))
+}
+
 /// Returns the name of the Python project that an index page, a wheel or a source archive belongs to. `path` must be
 /// percent-decoded.
 pub(super) fn project_name(path: &str) -> Option<&str> {
@@ -77,7 +86,6 @@ fn is_wheel(file: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::Url;
     use crate::family::{Family, classify_url};
 
     #[test]

@@ -6,7 +6,8 @@ use http::HeaderMap;
 
 use super::{AccessRequest, AccessRules, Content, Referral, Route, Secret, Step};
 use crate::config::ClientNetwork;
-use crate::content::Url;
+use crate::content::{Digest, Url};
+use crate::family::classify_url;
 
 /// The facts about a request that the access rules have permitted.
 #[derive(Debug, Clone)]
@@ -58,6 +59,14 @@ impl Admitted {
 
     pub(super) fn referral(&self) -> Option<&Referral> {
         self.referral.as_deref()
+    }
+
+    /// Returns the digest in `url`, or else in the URL that has redirected to it.
+    pub fn digest_in_url(&self, url: &Url) -> Option<Digest> {
+        classify_url(url).digest.or_else(|| match self.referral()? {
+            Referral::Redirect { from, .. } => classify_url(from).digest,
+            _ => None,
+        })
     }
 
     /// Returns the admission for a URL that upstream has named.

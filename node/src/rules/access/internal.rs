@@ -2,23 +2,21 @@
 //! client may have no route to such an address, so the node fetches only repository files from it.
 //!
 //! Each request is judged by its own URL, because any client can run a server that redirects to an internal page.
+//! `upstream/routes/withholding.rs` then judges the content of the response.
 
 use std::net::IpAddr;
 
-use http::header::CONTENT_ENCODING;
-use http::{HeaderMap, Method, StatusCode};
-use percent_encoding::percent_decode_str;
+use http::Method;
 
 use super::{AccessRules, Admitted, Route, is_private_address, normalise};
 use crate::config::ClientNetwork;
 use crate::content::{Url, is_same_origin};
-use crate::family::{AmbiguousFile, ContentClass, Family, RegistryPath, classify_url, first_bytes_match_file_type};
+use crate::family::{ContentClass, Family, RegistryPath, classify_url, is_python_project_page};
 use crate::rules::build_files::may_leave_its_directory;
-use crate::rules::packages::has_html_content_type;
 use crate::telemetry::text::matches_wildcard_pattern;
 
 /// Patterns for the names of repository files that no family recognises, in lower case and separated by spaces. A name
-/// that also suits a backup or a private key must be an [`AmbiguousFile`].
+/// that also suits a backup or a private key must be an `AmbiguousFile` in `family/magic.rs`.
 const NAME_PATTERNS: &str = "*rpm-gpg-key* gpg-key* *.asc *.gpg *.pgp *.pub *.key gpg gpgkey pubkey gpg_key_content \
                              *.repo *.sources repoindex.xml metalink metalink.xml mirrorlist mirrorlist.* mirror.list \
                              mirrors.txt mirrors.lst meta-release* *_changelog contents-*.gz \
@@ -30,9 +28,6 @@ const PATH_PATTERNS: &str = "/v2/ /-/health */repo/config */repo/summary */repo/
                              */delta-indexes/*.index */deltas/*/superblock */@v/*.zip */@v/*.mod */@v/*.info \
                              */linux-*/*-*.tar.bz2 */noarch/*-*.tar.bz2 */packages/*-*.tar.gz */simple/*/*-*.tar.gz \
                              */+f/*-*.tar.gz */@v/list */dist-upgrader-all/* */api/gpg/key/public";
-
-/// The same for paths that lead to a script. `.pl` and `.py` are missing, because mirrors name directories after hosts.
-const SCRIPT_PATTERNS: &str = "*/cgi-bin/* *.cgi/* *.fcgi/* *.php/* *.asp/* *.aspx/* *.ashx/* *.jsp/*";
 
 /// The query parameters of mirror lists and registries. With any other, a web application could select a page.
 const QUERY_PARAMETERS: &str = "repo arch release infra content protocol country countme cookies ns n last";
@@ -62,31 +57,6 @@ pub enum Referral {
     Outage,
 }
 
-/// What the body of a response must be in order to count as a repository file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ContentTest {
-    /// No body counts, and package managers need only the status.
-    ErrorPage,
-    /// The body is labelled as HTML, which mirrors also do by mistake.
-    NoWebPage,
-    /// The name is also common for private files.
-    NoPrivateFile,
-}
-
-impl ContentTest {
-    pub fn accepts(self, url: &Url, status: StatusCode, headers: &HeaderMap, first_bytes: &[u8]) -> bool {
-        // A range or a content coding would let the client choose the first bytes.
-        if status != StatusCode::OK || headers.contains_key(CONTENT_ENCODING) {
-            return false;
-        }
-        match (self, AmbiguousFile::of_url(url)) {
-            (Self::ErrorPage, _) => false,
-            (_, Some(kind)) => kind.can_start_with(first_bytes),
-            (_, None) => first_bytes_match_file_type(url, first_bytes),
-        }
-    }
-}
-
 impl AccessRules {
     /// Returns the reach of one upstream request that the `admitted` request has caused.
     pub fn reach_of_request(&self, admitted: &Admitted, method: &Method, url: &Url, has_body: bool) -> InternalReach {
@@ -105,10 +75,8 @@ impl AccessRules {
 
         let name = if may_leave_its_directory(url) { "" } else { file_name(url) };
         let is_expected = match admitted.referral() {
-            Some(Referral::Redirect { from, server }) => {
-                let is_from_named_repository =
-                    server.is_some_and(is_private_address) && self.is_in_named_repository(from);
-                is_from_named_repository || is_named_by_digest(url)
+            Some(Referral::Redirect { .. }) => {
+                self.is_redirect_of_named_repository(admitted) || is_named_by_digest(url)
             }
             Some(Referral::TokenService) => is_token_service(url),
             Some(Referral::IndexPage) => name.ends_with(".tar.gz") || name.ends_with(".zip"),
@@ -124,30 +92,13 @@ impl AccessRules {
         }
     }
 
-    /// Returns the test for the body of a response to a GET request, if that body may be no repository file.
-    pub fn content_test(
-        &self,
-        admitted: &Admitted,
-        url: &Url,
-        status: StatusCode,
-        headers: &HeaderMap,
-    ) -> Option<ContentTest> {
-        let test = if status.is_client_error() || status.is_server_error() {
-            // Container tools read the reason from a registry's errors.
-            RegistryPath::parse(url.path()).is_none().then_some(ContentTest::ErrorPage)
-        } else if !status.is_success() {
-            None
-        } else if has_html_content_type(headers) && !is_python_project_page(url) {
-            Some(ContentTest::NoWebPage)
-        } else {
-            AmbiguousFile::of_url(url).map(|_| ContentTest::NoPrivateFile)
-        };
-        let is_exempt = || {
-            matches!(admitted.facts().route, Route::Private | Route::NamedRepository | Route::Probe)
-                || matches!(admitted.referral(), Some(Referral::Outage))
-                || self.is_in_named_repository(url)
-        };
-        test.filter(|_| !is_exempt())
+    /// Returns whether the response for `url` may have any content, because the administrator has named its source or no
+    /// client receives it.
+    pub fn is_exempt_from_content_test(&self, admitted: &Admitted, url: &Url) -> bool {
+        matches!(admitted.facts().route, Route::Private | Route::NamedRepository | Route::Probe)
+            || matches!(admitted.referral(), Some(Referral::Outage | Referral::TokenService))
+            || self.is_in_named_repository(url)
+            || self.is_redirect_of_named_repository(admitted)
     }
 
     /// Returns whether `address` is this machine's own, or is in a network of its clients. A campus can have public
@@ -164,6 +115,11 @@ impl AccessRules {
         if is_named { InternalReach::Everywhere } else { InternalReach::Nowhere }
     }
 
+    fn is_redirect_of_named_repository(&self, admitted: &Admitted) -> bool {
+        let Some(Referral::Redirect { from, server }) = admitted.referral() else { return false };
+        server.is_some_and(is_private_address) && self.is_in_named_repository(from)
+    }
+
     fn is_in_named_repository(&self, url: &Url) -> bool {
         let is_under = |base: &Url| {
             let rest = url.path().strip_prefix(base.path().trim_end_matches('/'));
@@ -178,9 +134,6 @@ fn is_repository_file(url: &Url) -> bool {
     let classified = classify_url(url);
     // A server can decode the slash or ignore what follows a semicolon, and then serve a file with another name.
     if name.contains("%2f") || name.contains("%5c") || name.contains(['\\', ';']) {
-        return false;
-    }
-    if continues_after_script(url) {
         return false;
     }
     if may_leave_its_directory(url) {
@@ -202,22 +155,10 @@ fn is_repository_file(url: &Url) -> bool {
         || matches(PATH_PATTERNS, url.path())
 }
 
-/// Returns whether a directory in `url` is really a script. A web server runs it whatever the rest of the path is.
-fn continues_after_script(url: &Url) -> bool {
-    let path = percent_decode_str(url.path()).decode_utf8_lossy().to_ascii_lowercase();
-    SCRIPT_PATTERNS.split(' ').any(|pattern| matches_wildcard_pattern(pattern, &path))
-}
-
 /// The node sends a field of the response to the registry, which any client can run. Other URLs must not qualify.
 fn is_token_service(url: &Url) -> bool {
     let name = url.path().trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     matches!(name, "token" | "auth" | "authenticate") && !may_leave_its_directory(url)
-}
-
-fn is_python_project_page(url: &Url) -> bool {
-    let mut segments = url.path().trim_end_matches('/').rsplit('/');
-    let is_page = url.path().ends_with('/') || !file_name(url).contains('.');
-    is_page && matches!(segments.nth(1), Some("simple" | "+simple"))
 }
 
 /// Returns whether `url` has the form under which registries keep a layer on a separate storage server.

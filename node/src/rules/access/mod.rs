@@ -18,7 +18,7 @@ use crate::content::Url;
 pub use crate::config::is_private_address;
 pub use admitted::Admitted;
 pub use content::{Content, Secret};
-pub use internal::{ContentTest, InternalReach, Referral};
+pub use internal::{InternalReach, Referral};
 pub use sandbox::RequestedUrl;
 
 /// The start of the paths of [`Route::Private`].

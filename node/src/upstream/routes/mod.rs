@@ -28,6 +28,7 @@ use crate::rules::access::{
     AccessRequest, AccessRules, Admitted, Content, InternalReach, MissingRestriction, Route, Step,
 };
 use crate::telemetry::status::Health;
+use withholding::RecentVerdicts;
 
 /// The start of the name under which a parent proxy is recorded as up or down.
 pub(super) const PARENT_PROXY_KEY_PREFIX: &str = Health::PARENT_PROXY_PREFIX;
@@ -49,6 +50,7 @@ pub struct Routes {
     detour_site: Option<Site>,
     /// The first hops that a peer has reached and this node has not, by name.
     blocked: Mutex<BTreeMap<String, BlockedHop>>,
+    verdicts: RecentVerdicts,
     refusals: RecentRefusals,
     missing_restriction: Mutex<Option<MissingRestriction>>,
 }
@@ -70,8 +72,18 @@ impl Routes {
         resolver: HostResolver,
         detour_site: Option<Site>,
     ) -> Self {
-        let (blocked, refusals, missing_restriction) = Default::default();
-        Self { config, access_rules, listen_address, resolver, detour_site, blocked, refusals, missing_restriction }
+        let (blocked, verdicts, refusals, missing_restriction) = Default::default();
+        Self {
+            config,
+            access_rules,
+            listen_address,
+            resolver,
+            detour_site,
+            blocked,
+            verdicts,
+            refusals,
+            missing_restriction,
+        }
     }
 
     pub fn set_site_has_central_proxy(&self, has_one: bool) {
