@@ -95,7 +95,7 @@ impl BenchNode {
         };
         self.runtime.block_on(async {
             let partial = self.store.begin_download(metadata, WritePurpose::Needed).unwrap();
-            partial.write_at(0, &vec![7; size as usize]).unwrap();
+            partial.append(&vec![7; size as usize]).unwrap();
             partial.finish_and_verify_hashes(size).unwrap();
             partial.commit_to_cache().unwrap();
         });

@@ -245,7 +245,7 @@ fn store_object_of_size(store: &Store, size: u64) {
     let partial = store.begin_download(metadata, WritePurpose::Needed).unwrap();
     let chunk: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9E37_79B9) >> 24) as u8).collect();
     for at in (0..size).step_by(chunk.len()) {
-        partial.write_at(at, &chunk[..chunk.len().min((size - at) as usize)]).unwrap();
+        partial.append(&chunk[..chunk.len().min((size - at) as usize)]).unwrap();
     }
     partial.hash_received_blocks().unwrap();
     partial.finish_and_verify_hashes(size).unwrap();

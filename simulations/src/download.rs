@@ -85,7 +85,7 @@ impl Download {
             is_behind_proxy: false,
         };
         let search = SourceSearch::for_first_request(key, joins_chain, &holders);
-        let mut scheduler = Scheduler::new(properties, search, replica_of.map(Source::Peer), Some(0..size));
+        let mut scheduler = Scheduler::new(properties, search, replica_of.map(Source::Peer), 0..size);
         scheduler.add_mirror(mirror, MirrorRole::Own);
         Self {
             request,

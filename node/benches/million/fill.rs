@@ -66,7 +66,7 @@ async fn put_object(store: &Store, number: u64) {
     }
     let content = content(number);
     let partial = store.begin_download(metadata, WritePurpose::Needed).unwrap();
-    partial.write_at(0, &content).unwrap();
+    partial.append(&content).unwrap();
     partial.finish_and_verify_hashes(content.len() as u64).unwrap();
     partial.commit_to_cache().unwrap();
 }

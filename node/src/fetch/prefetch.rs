@@ -98,13 +98,12 @@ pub(crate) fn write_and_commit(
     chunks: impl IntoIterator<Item = Bytes>,
 ) -> Result<Arc<CacheEntry>, Fault> {
     let write = || {
-        let mut at = 0;
         for chunk in chunks {
-            partial.write_at(at, &chunk)?;
+            let at = partial.received_len();
+            partial.append(&chunk)?;
             partial.hash_written_buffers(at, std::slice::from_ref(&chunk))?;
-            at += chunk.len() as u64;
         }
-        partial.finish_and_verify_hashes(at)?;
+        partial.finish_and_verify_hashes(partial.received_len())?;
         partial.commit_to_cache()
     };
     write().inspect_err(|_| partial.discard())

@@ -219,7 +219,7 @@ mod tests {
             let metadata =
                 NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::MutableMetadata, head, Some(size));
             let file = store.begin_download(metadata, WritePurpose::Needed).unwrap();
-            file.write_at(0, release.as_bytes()).unwrap();
+            file.append(release.as_bytes()).unwrap();
             let entry = file.finish_and_verify_hashes(size).and_then(|_| file.commit_to_cache()).unwrap();
             copies.parse_metadata_if_new(&url, &entry).await;
             entries.push(entry);

@@ -231,9 +231,9 @@ impl SharedFetches {
 
             let file = file.clone();
             length = run_blocking("write a private file", move || {
-                file.write_at(length, &chunk)?;
+                file.append(&chunk)?;
                 file.hash_received_blocks()?;
-                Ok(length + chunk.len() as u64)
+                Ok(file.received_len())
             })
             .await?;
         }

@@ -224,7 +224,7 @@ mod tests {
             let begin = |number: u8, total| {
                 store.begin_download(example_metadata(&format!("http://example.org/{number}"), total), purpose)
             };
-            assert!(begin(0, None).unwrap().write_at(0, &[0; 120_000]).is_err(), "{purpose:?} of unknown length");
+            assert!(begin(0, None).unwrap().append(&[0; 120_000]).is_err(), "{purpose:?} of unknown length");
             // The index entries of these files are much larger than their content.
             let writes: Vec<_> = (1..50).map_while(|number| begin(number, Some(1)).ok()).collect();
             assert!((5..=11).contains(&writes.len()), "{purpose:?}: {}", writes.len());
@@ -268,7 +268,7 @@ mod tests {
             let metadata = example_metadata("http://example.org/a", Some(4));
             let key = metadata.key;
             let file = store.begin_download(metadata, WritePurpose::Temporary).unwrap();
-            file.write_at(0, b"file").unwrap();
+            file.append(b"file").unwrap();
             if is_kept {
                 file.keep();
             }

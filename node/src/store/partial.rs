@@ -1,6 +1,5 @@
-//! The file of a download in progress. Several writers can fill disjoint ranges while any number of readers read the
-//! data that has arrived. The completed file becomes a cached object. An interrupted download can be resumed after a
-//! restart.
+//! The file of a download in progress. One writer appends to it while any number of readers read the data that has
+//! arrived. The completed file becomes a cached object. An interrupted download can be resumed after a restart.
 
 mod commit;
 mod journal;
@@ -23,7 +22,6 @@ use super::hashing::ContentHasher;
 use super::lazy_file::{LazyFile, OpenDownloadFile};
 use super::leftovers::ActiveDownloadGuard;
 use super::object::NewObjectMetadata;
-use super::ranges::RangeSet;
 use super::{ObjectId, Store, WritePurpose};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
@@ -46,12 +44,9 @@ pub struct PartialObject {
     metadata: NewObjectMetadata,
     purpose: WritePurpose,
     file: LazyFile,
-    received: Mutex<RangeSet>,
-    /// Held during each write to the download's file, so that a byte range is written only once even if it arrives from
-    /// two sources. Contains an error if the download has ended or the store has refused it.
+    /// Held during each write. Contains an error if the download has ended or the store has refused it.
     writable: Mutex<Result<(), Fault>>,
-    /// The number of bytes that have been received without a gap from the start of the file.
-    contiguous_len: AtomicU64,
+    received_len: AtomicU64,
     journalled: AtomicU64,
     /// When the last update of the download's journal began, in milliseconds since the Unix epoch. Before the first
     /// update, this is when the download began.
@@ -73,12 +68,12 @@ impl PartialObject {
     /// Starts a download. Its file is not created until the second chunk of data arrives.
     pub(super) fn begin(store: &Store, metadata: NewObjectMetadata, purpose: WritePurpose) -> Arc<Self> {
         let key_guard = store.mark_partial_file_in_use(metadata.key);
-        Self::new(store, metadata, purpose, LazyFile::default(), RangeSet::default(), Some(key_guard))
+        Self::new(store, metadata, purpose, LazyFile::default(), 0, Some(key_guard))
     }
 
     /// Creates a download that stores nothing. Every write fails with `reason`. Does not access the disk.
     pub(super) fn new_uncached(store: &Store, metadata: NewObjectMetadata, reason: Fault) -> Arc<Self> {
-        let partial = Self::new(store, metadata, WritePurpose::Needed, LazyFile::default(), RangeSet::default(), None);
+        let partial = Self::new(store, metadata, WritePurpose::Needed, LazyFile::default(), 0, None);
         *partial.writable.lock() = Err(reason);
         partial.ended.store(true, Ordering::Relaxed);
         partial.release_reservation();
@@ -175,19 +170,18 @@ impl PartialObject {
         metadata: NewObjectMetadata,
         purpose: WritePurpose,
         file: LazyFile,
-        received: RangeSet,
+        received_len: u64,
         key_guard: Option<ActiveDownloadGuard>,
     ) -> Arc<Self> {
-        let reserved = metadata.total.unwrap_or_else(|| received.total_bytes());
+        let reserved = metadata.total.unwrap_or(received_len);
         store.add_download_reservation(reserved, purpose);
         let hashing = ContentHasher::for_digest(metadata.digest.as_ref());
         Arc::new(Self {
             store: store.clone(),
-            contiguous_len: AtomicU64::new(received.end_of_range_containing(0)),
-            journalled: AtomicU64::new(received.total_bytes()),
+            received_len: AtomicU64::new(received_len),
+            journalled: AtomicU64::new(received_len),
             journalled_at: AtomicU64::new(store.clock().now().0),
             reserved: AtomicU64::new(reserved),
-            received: Mutex::new(received),
             writable: Mutex::new(Ok(())),
             hashing: Mutex::new(hashing),
             verified: Mutex::new(None),
@@ -220,39 +214,25 @@ impl PartialObject {
         self.file.get()?.mapping.as_ref()
     }
 
-    /// Writes bytes and makes them visible to readers. Existing bytes are never overwritten, because they may already
-    /// have been hashed and served. Returns whether all of the bytes were new. Blocks the calling thread.
-    pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<bool, Fault> {
-        let end = offset.saturating_add(bytes.len() as u64);
-        let mut written = 0;
-        loop {
-            let _write_guard = self.lock_writer()?;
-            let Some(gap) = self.first_missing_range(offset..end) else { return Ok(written == end - offset) };
-            let chunk = gap.start..gap.end.min(gap.start + BYTES_PER_WRITE_MAX as u64);
-            let buffer_offset = |at: u64| usize::try_from(at - offset).unwrap_or(bytes.len());
-            self.write_slices_at(chunk.start, &[&bytes[buffer_offset(chunk.start)..buffer_offset(chunk.end)]])?;
-            written += chunk.end - chunk.start;
-        }
+    /// Appends bytes and makes them visible to readers. Blocks the calling thread.
+    pub fn append(&self, bytes: &[u8]) -> Result<(), Fault> {
+        let _write_guard = self.lock_writer()?;
+        bytes.chunks(BYTES_PER_WRITE_MAX).try_for_each(|chunk| self.append_slices(&[chunk]))
     }
 
-    /// Like `write_at`, but for up to [`BYTES_PER_WRITE_MAX`] bytes in several buffers. The first chunk of a download
+    /// Like [`Self::append`], for up to [`BYTES_PER_WRITE_MAX`] bytes in several buffers. The first chunk of a download
     /// stays in memory until the next chunk arrives, so that clients do not wait for the disk.
-    pub fn write_buffers_at(&self, offset: u64, parts: &[Bytes]) -> Result<bool, Fault> {
-        let range = offset..offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
-        let write_guard = self.lock_writer()?;
-        if self.first_missing_range(range.clone()) != Some(range.clone()) {
-            drop(write_guard);
-            return self.write_at(offset, &parts.concat());
-        }
-        if let ([first], 0) = (parts, offset) {
-            self.ensure_space_up_to(range.end)?;
+    pub fn append_buffers(&self, parts: &[Bytes]) -> Result<(), Fault> {
+        let _write_guard = self.lock_writer()?;
+        if let ([first], 0) = (parts, self.received_len()) {
+            self.ensure_space_up_to(first.len() as u64)?;
             if self.file.buffer_first_chunk(first) {
-                self.mark_range_received(range);
-                return Ok(true);
+                self.received_len.store(first.len() as u64, Ordering::Release);
+                return Ok(());
             }
         }
         let parts: Vec<_> = parts.iter().map(|part| &part[..]).collect();
-        self.write_slices_at(offset, &parts).map(|()| true)
+        self.append_slices(&parts)
     }
 
     /// Takes the exclusive write lock. Fails if the download no longer accepts data.
@@ -262,7 +242,8 @@ impl PartialObject {
         writable.clone().map(|()| writable)
     }
 
-    fn write_slices_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), Fault> {
+    fn append_slices(&self, parts: &[&[u8]]) -> Result<(), Fault> {
+        let offset = self.received_len();
         let end = offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
         self.ensure_space_up_to(end)?;
         let file = &self.ensure_file()?.file;
@@ -273,15 +254,8 @@ impl PartialObject {
         (self.store.write_evicting_if_full(self.purpose, write))
             .map_err(|e| Fault::from_disk_error("writing a download", &e))
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
-        self.mark_range_received(offset..end);
+        self.received_len.store(end, Ordering::Release);
         Ok(())
-    }
-
-    /// Makes a received range visible to readers.
-    fn mark_range_received(&self, range: Range<u64>) {
-        let mut received = self.lock_received_ranges();
-        received.insert(range);
-        self.contiguous_len.store(received.end_of_range_containing(0), Ordering::Release);
     }
 
     fn ensure_space_up_to(&self, end: u64) -> Result<(), Fault> {
@@ -317,23 +291,9 @@ impl PartialObject {
         self.store.release_download_reservation(self.reserved.swap(0, Ordering::Relaxed), self.purpose);
     }
 
-    /// Returns the end of the contiguous received data at `offset`, or `offset` itself if that byte is missing.
-    pub fn end_of_received_data_at(&self, offset: u64) -> u64 {
-        let contiguous_len = self.contiguous_len.load(Ordering::Acquire);
-        if offset < contiguous_len {
-            contiguous_len
-        } else {
-            self.lock_received_ranges().end_of_range_containing(offset)
-        }
-    }
-
-    pub fn received_byte_count(&self) -> u64 {
-        self.lock_received_ranges().total_bytes()
-    }
-
-    /// Returns the first range inside `within` that has not been received.
-    pub fn first_missing_range(&self, within: Range<u64>) -> Option<Range<u64>> {
-        self.lock_received_ranges().first_gap(within)
+    /// Returns the number of bytes that have arrived.
+    pub fn received_len(&self) -> u64 {
+        self.received_len.load(Ordering::Acquire)
     }
 
     /// Returns received bytes that can be sent without copying or blocking. Returns `None` if they have not arrived or if
@@ -344,7 +304,7 @@ impl PartialObject {
     }
 
     fn received_bytes(&self, range: Range<u64>) -> Option<Bytes> {
-        (self.end_of_received_data_at(range.start) >= range.end).then(|| self.file.try_read_bytes(range))?
+        (self.received_len() >= range.end).then(|| self.file.try_read_bytes(range))?
     }
 
     /// Like `try_read_bytes`, but for callers that read the bytes from memory instead of using `sendfile`. Returns
@@ -364,7 +324,7 @@ impl PartialObject {
         if let Some(bytes) = self.bytes_if_in_memory(range.clone()) {
             return Ok(bytes);
         }
-        if self.end_of_received_data_at(range.start) < range.end {
+        if self.received_len() < range.end {
             return Err(Fault::internal("the requested bytes of the download have not arrived yet"));
         }
         // A copy would stay in memory until a slow client has read it.
@@ -385,9 +345,8 @@ impl PartialObject {
         if self.has_ended() || self.metadata.total.is_none() {
             return false;
         }
-        *self.lock_received_ranges() = RangeSet::default();
+        self.received_len.store(0, Ordering::Release);
         self.file.drop_first_chunk();
-        self.contiguous_len.store(0, Ordering::Release);
         self.journalled.store(0, Ordering::Relaxed);
         *self.lock_hasher() = ContentHasher::for_digest(self.metadata.digest.as_ref());
         true
@@ -442,10 +401,6 @@ impl PartialObject {
         }
         let partial = self.clone();
         tasks::run_off_serving_thread("discard a download", move || partial.discard());
-    }
-
-    fn lock_received_ranges(&self) -> MutexGuard<'_, RangeSet> {
-        self.received.lock()
     }
 
     fn lock_hasher(&self) -> MutexGuard<'_, ContentHasher> {

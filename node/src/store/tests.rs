@@ -40,7 +40,7 @@ pub(super) fn example_metadata(url: &str, total: Option<u64>) -> NewObjectMetada
 fn download_without_committing(store: &Store, url: &str, content: &[u8]) -> Arc<PartialObject> {
     let partial =
         store.begin_download(example_metadata(url, Some(content.len() as u64)), WritePurpose::Needed).unwrap();
-    partial.write_at(0, content).unwrap();
+    partial.append(content).unwrap();
     partial.hash_received_blocks().unwrap();
     partial.finish_and_verify_hashes(content.len() as u64).unwrap();
     partial
@@ -100,7 +100,7 @@ async fn insertion_count_changes_whenever_an_entry_is_added() {
         || std::mem::replace(&mut before, store.entry_insertion_count()) != store.entry_insertion_count();
     assert!(store.lookup(key_of_url(URL_A)).await.unwrap().is_none() && !has_changed());
     let partial = store.begin_download(example_metadata(URL_A, Some(10)), WritePurpose::Needed).unwrap();
-    partial.write_at(0, &[1; 10]).unwrap();
+    partial.append(&[1; 10]).unwrap();
     partial.finish_and_verify_hashes(10).unwrap();
     assert!(
         store.lookup(key_of_url(URL_A)).await.unwrap().is_none() && !has_changed(),
@@ -228,7 +228,7 @@ async fn download_reserves_space_before_writing() {
     // A download of unknown length is allowed to start, and fails only when the cache runs out of space.
     let second = store.begin_download(example_metadata(URL_B, None), WritePurpose::Needed).unwrap();
     let chunk = vec![1; 1 << 20];
-    let written = (0..40).find_map(|i| second.write_at(i << 20, &chunk).err().map(|fault| (i, fault)));
+    let written = (0..40).find_map(|i| second.append(&chunk).err().map(|fault| (i, fault)));
     let (chunks, fault) = written.unwrap();
     assert!((16..=24).contains(&chunks) && matches!(fault.cause, Cause::TooLarge { .. }), "{chunks} {fault}");
     drop(second);
@@ -254,7 +254,7 @@ async fn download_of_unknown_length_evicts_the_same_for_any_chunk_size() {
             .unwrap();
         let partial = store.begin_download(example_metadata(URL_B, None), WritePurpose::Needed).unwrap();
         let chunk = vec![1; size as usize];
-        let written = (0..).find(|i| partial.write_at(i * size, &chunk).is_err()).unwrap() * size;
+        let written = (0..).find(|_| partial.append(&chunk).is_err()).unwrap() * size;
         assert!(written <= 56 << 20 && written + size > 56 << 20, "{written} in pieces of {size}");
         assert_eq!(store.usage().evictions, 0, "in pieces of {size}");
     }
@@ -472,7 +472,7 @@ fn only_resumable_downloads_survive_restart() {
     let (store, clock) = open_store_in(&dir);
     for (url, journalled) in [(URL_A, true), (URL_B, false)] {
         let partial = store.begin_download(example_metadata(url, Some(1000)), WritePurpose::Needed).unwrap();
-        partial.write_at(0, &[1; 10]).unwrap();
+        partial.append(&[1; 10]).unwrap();
         if journalled {
             partial.suspend().unwrap();
         }
@@ -482,7 +482,7 @@ fn only_resumable_downloads_survive_restart() {
     let store = Store::open(example_store_options(&dir, &clock)).unwrap();
     let download =
         store.begin_download(example_metadata("http://example.org/new", Some(1000)), WritePurpose::Needed).unwrap();
-    download.write_at(0, &[2]).unwrap();
+    download.append(&[2]).unwrap();
     store.reconcile_index_with_files();
     assert_eq!(
         std::fs::read_dir(dir.path().join("partial")).unwrap().count(),
@@ -490,7 +490,7 @@ fn only_resumable_downloads_survive_restart() {
         "one suspended file, its journal and the new file"
     );
     assert!(store.resume_download(key_of_url(URL_A)).is_some() && store.resume_download(key_of_url(URL_B)).is_none());
-    download.write_at(0, &[2; 1000]).unwrap();
+    download.append(&[2; 999]).unwrap();
     download.finish_and_verify_hashes(1000).unwrap();
     assert!(download.commit_to_cache().is_ok());
 }
@@ -505,7 +505,7 @@ async fn interrupted_downloads_count_towards_cache_size_and_are_evicted_first() 
         |store: &Store| (0..5).filter(|i| store.has_resumable_download(&key_of_url(&url(*i)))).collect::<Vec<_>>();
     let interrupt_download = |i: u64| {
         let partial = store.begin_download(example_metadata(&url(i), Some(CHUNK_BYTES)), WritePurpose::Needed).unwrap();
-        partial.write_at(0, &[1; 1000]).unwrap();
+        partial.append(&[1; 1000]).unwrap();
         partial.suspend().unwrap();
         let file = File::options().write(true).open(store.0.files.partial_download_path(&key_of_url(&url(i)))).unwrap();
         file.set_modified(std::time::UNIX_EPOCH + Duration::from_millis(clock.now().0)).unwrap();

@@ -34,9 +34,8 @@ pub struct Scheduler {
     properties: DownloadProperties,
     /// The hash of each mirror's origin, and its role.
     mirrors: Vec<(Key, MirrorRole)>,
-    /// The ranges that have not arrived, ascending and disjoint. An unknown end is `u64::MAX`. Only a resumed file can
-    /// have several.
-    missing: Vec<Range<u64>>,
+    /// The bytes that have not arrived. An unknown end is `u64::MAX`.
+    missing: Range<u64>,
     transfers: Vec<Transfer>,
     next_id: u64,
     /// The source for the front, or `None` while the search for one is running.
@@ -103,18 +102,18 @@ impl Transfer {
 }
 
 impl Scheduler {
-    /// Creates the scheduler for the `missing` ranges of a file, which must be ascending and disjoint. The last range
-    /// ends at `u64::MAX` if the file's length is unknown. The first request goes to `source`, if that is given.
+    /// Creates the scheduler for the `missing` rest of a file, which ends at `u64::MAX` if the file's length is unknown.
+    /// The first request goes to `source`, if that is given.
     pub fn new(
         properties: DownloadProperties,
         search: SourceSearch,
         source: Option<Source>,
-        missing: impl IntoIterator<Item = Range<u64>>,
+        missing: Range<u64>,
     ) -> Self {
         Self {
             properties,
             mirrors: Vec::new(),
-            missing: missing.into_iter().filter(|range| !range.is_empty()).collect(),
+            missing,
             transfers: Vec::new(),
             next_id: 0,
             source,
@@ -150,7 +149,7 @@ impl Scheduler {
     /// Takes over a response from the source given to [`Self::new`], which starts at the first missing byte. Returns
     /// `None` if no byte is missing. No poll is due for a while, so a short download needs none.
     pub fn adopt(&mut self, now: Instant, body: Body, is_throttled: bool) -> Option<TransferId> {
-        let id = self.open(now, self.source?, self.missing.first()?.clone(), Purpose::Front);
+        let id = self.open(now, self.source?, self.front()?..self.missing.end, Purpose::Front);
         self.actions.pop();
         self.transfers.last_mut()?.body = Some(body);
         self.steering.begin_interval(now, is_throttled);
@@ -167,7 +166,7 @@ impl Scheduler {
 
     /// Returns the offset of the first missing byte, or `None` if all bytes have arrived.
     pub fn front(&self) -> Option<u64> {
-        self.missing.first().map(|gap| gap.start)
+        (!self.missing.is_empty()).then_some(self.missing.start)
     }
 
     /// Returns the source that supplies the front or is about to, or `None` during a search.
@@ -226,8 +225,10 @@ impl Scheduler {
             self.deadline = now;
         }
 
-        let gap = self.missing.first_mut().filter(|gap| gap.start == transfer.range.start)?;
-        let new = gap.start.min(transfer.at)..transfer.at.min(gap.end);
+        if self.missing.is_empty() || self.missing.start != transfer.range.start {
+            return None;
+        }
+        let new = self.missing.start.min(transfer.at)..transfer.at.min(self.missing.end);
         self.has_progressed = true;
         if new.is_empty() {
             self.measure(now, count, comparison);
@@ -235,8 +236,7 @@ impl Scheduler {
         }
         transfer.range.start = new.end;
         transfer.has_delivered = true;
-        gap.start = new.end;
-        self.missing.retain(|gap| !gap.is_empty());
+        self.missing.start = new.end;
         let source = transfer.source;
         self.suppliers.insert(source);
         self.record_progress_at_front(now, source);
@@ -350,7 +350,7 @@ impl Scheduler {
         let transfer = &self.transfers[index];
         let is_length_unknown = transfer.supplies() && self.missing_bytes().is_none();
         if is_end_of_file && is_length_unknown {
-            self.missing.clear();
+            self.missing.end = self.missing.start;
         } else if transfer.has_delivered {
             self.transfers.remove(index);
         } else {
@@ -405,9 +405,7 @@ impl Scheduler {
         }
         let may_change_source = self.properties.kind != DownloadKind::Replica || circumstances.has_readers;
         self.leave_waiting_relay_of_stream(now, comparison);
-        if let Some(gap) = self.missing.first().cloned()
-            && self.at_front().next().is_none()
-        {
+        if !self.missing.is_empty() && self.at_front().next().is_none() {
             let is_out_of_retries = self.retry_at.is_none() && !self.is_outage;
             let is_hopeless = !may_change_source || is_out_of_retries;
             match self.source {
@@ -416,7 +414,7 @@ impl Scheduler {
                 Some(_) => {}
             }
             if let Some(source) = self.source {
-                self.open(now, source, gap, Purpose::Front);
+                self.open(now, source, self.missing.clone(), Purpose::Front);
             }
         }
         if may_change_source {
@@ -485,7 +483,7 @@ impl Scheduler {
         comparison: &mut SourceComparison,
     ) -> bool {
         self.stop(now, comparison);
-        self.missing = Vec::from_iter(Some(0..total.unwrap_or(u64::MAX)));
+        self.missing = 0..total.unwrap_or(u64::MAX);
         self.restarts += 1;
         let source = self.source.take();
         // An honest predecessor starts over too, so it is still the right source.
@@ -569,7 +567,7 @@ impl Scheduler {
 
     /// Returns the number of missing bytes, or `None` if the file's length is unknown.
     fn missing_bytes(&self) -> Option<u64> {
-        self.missing.iter().map(|gap| (gap.end < u64::MAX).then(|| gap.end - gap.start)).sum()
+        (self.missing.end < u64::MAX).then(|| self.missing.end.saturating_sub(self.missing.start))
     }
 
     /// Returns the number of mirrors that may write to the file.

@@ -25,7 +25,7 @@ fn follower_does_not_blame_a_new_leader_for_the_silence_of_the_former() {
     let key = Key([0; 16]);
     let [former, new] = [1, 2].map(|byte| NodeId([byte; 16]));
     let search = SourceSearch::new(key, ChainPlace::Following(former));
-    let mut scheduler = Scheduler::new(Bench::new(MB, []).properties, search, Some(Source::Peer(former)), Some(0..MB));
+    let mut scheduler = Scheduler::new(Bench::new(MB, []).properties, search, Some(Source::Peer(former)), 0..MB);
     scheduler.add_mirror(key, MirrorRole::Own);
     let start = Instant::default();
     scheduler.adopt(start, Body::Peer { is_holder: false, is_far: false }, false);
@@ -51,7 +51,7 @@ fn follower_takes_the_lead_only_after_the_leaders_slow_start() {
         let leader = NodeId([1; 16]);
         let search = SourceSearch::new(key, ChainPlace::Following(leader));
         let properties = Bench::new(MB, []).properties;
-        let mut scheduler = Scheduler::new(properties, search, Some(Source::Peer(leader)), Some(0..MB));
+        let mut scheduler = Scheduler::new(properties, search, Some(Source::Peer(leader)), 0..MB);
         scheduler.add_mirror(key, MirrorRole::Own);
         scheduler.adopt(at(0), Body::Peer { is_holder: false, is_far: false }, false);
         let invited = Circumstances { invitation: Some(LeaderSource::Upstream), ..Default::default() };
@@ -74,7 +74,7 @@ fn follower_doubts_its_relay_only_after_the_first_byte_of_each_transfer_if_it_ha
     for (seconds, bytes, tries_upstream) in [(0..1, 1000, false), (1..15, 0, false), (15..29, 1000, true)] {
         let search = SourceSearch::new(key, ChainPlace::Following(relay));
         let properties = Bench::new(MB, []).properties;
-        let mut scheduler = Scheduler::new(properties, search, Some(Source::Peer(relay)), Some(0..MB));
+        let mut scheduler = Scheduler::new(properties, search, Some(Source::Peer(relay)), 0..MB);
         scheduler.add_mirror(key, MirrorRole::Own);
         let body = Body::Peer { is_holder: false, is_far: false };
         let transfer = scheduler.adopt(at(seconds.start), body, false).unwrap();
@@ -96,7 +96,7 @@ fn follower_tries_its_mirror_in_its_turn_if_the_relay_sends_no_byte() {
     let key = Key([0; 16]);
     let relay = NodeId([1; 16]);
     let search = SourceSearch::new(key, ChainPlace::Following(relay));
-    let mut scheduler = Scheduler::new(Bench::new(MB, []).properties, search, Some(Source::Peer(relay)), Some(0..MB));
+    let mut scheduler = Scheduler::new(Bench::new(MB, []).properties, search, Some(Source::Peer(relay)), 0..MB);
     scheduler.add_mirror(key, MirrorRole::Own);
     scheduler.adopt(at(0), Body::Peer { is_holder: false, is_far: false }, false).unwrap();
     let tried_at = (0..10_000).step_by(250).find(|millis| {

@@ -115,7 +115,7 @@ fn store_object(store: &Store, url: Url, key: KeyHash, digest: Option<Digest>, c
     let total = Some(content.len() as u64);
     let plan = NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest, confirmed_at: None };
     let partial = store.begin_download(plan, WritePurpose::Needed).unwrap();
-    partial.write_at(0, content).unwrap();
+    partial.append(content).unwrap();
     partial.finish_and_verify_hashes(content.len() as u64).unwrap();
     partial.commit_to_cache().unwrap();
 }

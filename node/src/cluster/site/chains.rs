@@ -54,12 +54,7 @@ impl LinkState {
     fn progress(&self, key: Key) -> DownloadProgress {
         let file = self.file.as_ref();
         let size = file.and_then(|file| file.total_length()).unwrap_or(0);
-        DownloadProgress {
-            key,
-            size,
-            received: file.map_or(0, |file| file.end_of_received_data_at(0)),
-            source: self.source,
-        }
+        DownloadProgress { key, size, received: file.map_or(0, |file| file.received_len()), source: self.source }
     }
 }
 

@@ -110,7 +110,7 @@ impl ActiveDownloads {
         // connection may overtake it.
         let may_be_endless = |download: &Download| {
             download.partial.total_length().is_none()
-                && download.partial.end_of_received_data_at(0) > JOINABLE_UNKNOWN_LENGTH_BYTES_MAX
+                && download.partial.received_len() > JOINABLE_UNKNOWN_LENGTH_BYTES_MAX
         };
         let is_joinable =
             |download: &&Arc<Download>| !may_be_endless(download) && !download.is_too_slow.load(Ordering::Relaxed);

@@ -238,8 +238,8 @@ impl DownloadEngine {
             }
         };
         options.withhold_tail |= partial.metadata().digest.is_some();
-        let position = BodyPositionInFile { at: partial.end_of_received_data_at(0), total: None };
-        let has_earlier_bytes = partial.received_byte_count() > 0;
+        let position = BodyPositionInFile { at: partial.received_len(), total: None };
+        let has_earlier_bytes = partial.received_len() > 0;
         let response = OpenResponse::new(source, provenance.clone(), sources.mirrors().first(), position);
         let download = Download {
             engine: self.clone(),

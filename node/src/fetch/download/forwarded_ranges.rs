@@ -55,7 +55,7 @@ impl Download {
     pub(crate) fn record_forwarded_range(self: &Arc<Self>, requester: &Requester, bytes: u64) {
         let ranges = &self.forwarded_ranges;
         let forwarded = ranges.bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
-        let missing = self.total_len().unwrap_or(0).saturating_sub(self.partial.received_byte_count());
+        let missing = self.total_len().unwrap_or(0).saturating_sub(self.partial.received_len());
         // The node needs the whole of an index of which clients read only the changed chunks.
         let is_worth_finishing = forwarded >= missing / 2 || self.object_metadata().class != ContentClass::Package;
         if is_worth_finishing && !ranges.keeps_download_running.swap(true, Ordering::Relaxed) {

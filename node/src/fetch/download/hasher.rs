@@ -51,7 +51,7 @@ impl DownloadHasher {
         // Start the hashing job only at the second chunk, so that starting it does not delay the client's first
         // chunk.
         let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
-        let is_due = parts.is_empty() || offset / BYTES_PER_WAKEUP != end / BYTES_PER_WAKEUP;
+        let is_due = offset / BYTES_PER_WAKEUP != end / BYTES_PER_WAKEUP;
         let is_hashing_due = has_digest && is_due;
         if is_large && offset > 0 && (is_hashing_due || self.partial.is_journal_update_due()) {
             let (wakeup_sender, _) = self.background.get_or_init(|| self.spawn_hashing_job());

@@ -293,7 +293,7 @@ impl Download {
         *are_several |= (current.peer, &current.mirror) != (supplier.peer, &supplier.mirror);
         if is_current {
             *current = supplier.clone();
-            let has_bytes = self.partial.received_byte_count() > 0;
+            let has_bytes = self.partial.received_len() > 0;
             *are_several &= has_bytes;
             *has_several_responses &= has_bytes;
         }
@@ -310,7 +310,7 @@ impl Download {
     fn is_one_response_of_first_mirror(&self) -> bool {
         let is_from_first =
             self.sole_supplier().is_some_and(|it| it.mirror.is_some() && it.mirror.as_ref() == self.first_mirror());
-        is_from_first && self.partial.received_byte_count() > 0 && !self.suppliers.lock().has_several_responses
+        is_from_first && self.partial.received_len() > 0 && !self.suppliers.lock().has_several_responses
     }
 
     /// Reports that the content from `supplier` does not match the expected digest.
@@ -396,7 +396,7 @@ impl Download {
     }
 
     fn status(&self, now: Timestamp) -> status::DownloadProgress {
-        let bytes = self.partial.received_byte_count();
+        let bytes = self.partial.received_len();
         let seconds = now.since(self.started).as_secs_f64().max(0.001);
         status::DownloadProgress {
             url: self.object_metadata().url.to_string(),
@@ -412,7 +412,7 @@ impl Download {
     fn check_minimum_rate(&self) {
         let elapsed = self.engine.clock.now().since(self.started);
         let is_too_slow = elapsed >= SLOW_DOWNLOAD_GRACE_PERIOD
-            && self.partial.received_byte_count() < DOWNLOAD_BYTES_PER_SECOND_MIN * elapsed.as_secs();
+            && self.partial.received_len() < DOWNLOAD_BYTES_PER_SECOND_MIN * elapsed.as_secs();
         self.is_too_slow.store(is_too_slow, Ordering::Relaxed);
     }
 
@@ -427,7 +427,7 @@ impl Download {
 
     /// Returns the end of the received bytes at `offset`, without the last `withheld` bytes of an unverified file.
     fn end_without_tail(&self, offset: u64, withheld: u64) -> u64 {
-        let received = self.partial.end_of_received_data_at(offset);
+        let received = self.partial.received_len().max(offset);
         if matches!(self.ending.get(), Some(Ending::Complete(_))) || !self.options.withhold_tail {
             return received;
         }
@@ -446,7 +446,7 @@ impl Download {
     /// Returns whether the download should continue. A package does not pause without readers, because it is likely to
     /// be requested again, but `unread.rs` can stop it.
     fn should_continue(&self) -> bool {
-        let received = self.partial.received_byte_count();
+        let received = self.partial.received_len();
         let total = self.partial.total_length();
         if total.is_none() && received > self.options.listed_size.unwrap_or(UNREAD_UNKNOWN_LENGTH_BYTES_MAX) {
             return self.has_claimed_readers();
@@ -489,7 +489,7 @@ impl Download {
 
     /// Returns whether all bytes have been received.
     fn has_all_bytes(&self) -> bool {
-        self.partial.total_length().is_some_and(|total| self.partial.first_missing_range(0..total).is_none())
+        self.partial.total_length() == Some(self.partial.received_len())
     }
 
     /// Returns the cache entry of the downloaded file, or `None` if the download has not been committed.
@@ -512,12 +512,12 @@ impl Download {
 
     /// Waits until more bytes have arrived or the download has ended, and returns whether it is still incomplete.
     pub(crate) async fn advances_without_ending(&self) -> bool {
-        let before = self.partial.received_byte_count();
+        let before = self.partial.received_len();
         self.wait_until(|| {
             if self.has_all_bytes() || self.ending.get().is_some() {
                 Some(false)
             } else {
-                (self.partial.received_byte_count() > before).then_some(true)
+                (self.partial.received_len() > before).then_some(true)
             }
         })
         .await

@@ -83,7 +83,7 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
                     download.blame_untrusted_peer();
                 }
                 if let Some(reason) = reason_for_restart
-                    && download.partial.received_byte_count() == 0
+                    && download.partial.received_len() == 0
                 {
                     return Err(reason);
                 }
@@ -170,7 +170,7 @@ async fn commit_download(
 ) -> Result<Arc<CacheEntry>, Fault> {
     hasher.finish().await?;
     // If the length was unknown, an earlier source may have written bytes beyond the end, which no digest covers.
-    if download.partial.received_byte_count() > total {
+    if download.partial.received_len() > total {
         return Err(Fault::new(Cause::Changed { host: (*download.source_host()).into() }));
     }
     let object = download.partial.finish_and_verify_hashes(total).map_err(|mut fault| {

@@ -199,7 +199,7 @@ impl DownloadReader {
             if let Ok(next) = tokio::time::timeout(timeouts::DEADLINE, next).await {
                 return next;
             }
-            if download.partial.end_of_received_data_at(range.start) > range.start && !download.has_all_bytes() {
+            if download.partial.received_len() > range.start && !download.has_all_bytes() {
                 self.withheld_bytes = 1;
             }
         }
@@ -245,7 +245,7 @@ impl DownloadReader {
             // empty, or may combine two sources or two versions. The first mirror must therefore send it again.
             stream_without_digest_check(download, range.start, self.withheld_bytes, fault).await?
         } else {
-            let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
+            let rest = range.start..download.partial.received_len().min(range.end);
             if rest.is_empty() {
                 return Ok(None);
             }

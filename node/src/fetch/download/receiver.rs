@@ -31,7 +31,7 @@ use crate::upstream::Requester;
 pub(super) enum Delivery {
     /// A source has begun to respond, or repeats bytes. They are compared with the file, so all earlier ones must be written.
     Opened,
-    /// These bytes are new. A stream gets them in order.
+    /// The next bytes of the file.
     Chunk(Chunk),
     /// A relay has reported that its bytes are wrong. The owner must call [`Receiver::start_over`] or
     /// [`Receiver::record_failure`].
@@ -84,9 +84,7 @@ impl Receiver {
     pub(super) fn for_file(download: &Arc<Download>, response: OpenResponse) -> Self {
         let partial = &download.partial;
         let sources = download.sources.clone();
-        let end = partial.total_length().unwrap_or(u64::MAX);
-        let missing =
-            std::iter::successors(partial.first_missing_range(0..end), |gap| partial.first_missing_range(gap.end..end));
+        let missing = partial.received_len()..partial.total_length().unwrap_or(u64::MAX);
         let kind = if download.destination.is_replica() { DownloadKind::Replica } else { DownloadKind::Shared };
         let search = sources.continued_search(Key(download.cache_key().0));
         let source = response.supplier.peer.map_or(Source::Mirror(0), Source::Peer);
@@ -115,12 +113,8 @@ impl Receiver {
             None if sources.may_use_peers() => download.source_peer().map(Source::Peer),
             None => None,
         };
-        let scheduler = Scheduler::new(
-            properties(download, DownloadKind::Stream),
-            search,
-            source,
-            Some(from..total.unwrap_or(u64::MAX)),
-        );
+        let scheduler =
+            Scheduler::new(properties(download, DownloadKind::Stream), search, source, from..total.unwrap_or(u64::MAX));
         let mut receiver = Self::new(download, Arc::new(sources), scheduler, total, true);
         if let Some(response) = response {
             receiver.options.counts_bytes = response.supplier.peer.is_some();
@@ -475,7 +469,7 @@ impl Receiver {
     /// Returns whether `chunk` repeats bytes that its rival has delivered, and that the owner still has in its buffer.
     fn repeats_unwritten_bytes(&self, id: TransferId, chunk: &Chunk) -> bool {
         let end = self.scheduler.first_new_offset(id).unwrap_or(0).min(chunk.at + chunk.bytes.len() as u64);
-        !self.is_stream && end > chunk.at && self.download.partial.end_of_received_data_at(chunk.at) < end
+        !self.is_stream && end > chunk.at && self.download.partial.received_len() < end
     }
 
     /// Returns the new part of `chunk`. A transfer whose repeated bytes differ from the file has another version.

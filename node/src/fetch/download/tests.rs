@@ -139,7 +139,7 @@ async fn read_despite_digest_mismatch(earlier_bytes: usize) -> Result<Vec<u8>, F
     parameters.metadata.digest = Digest::new(Algorithm::Sha256, &[0; 32]);
     if earlier_bytes > 0 {
         let partial = node.store.begin_download(parameters.metadata.clone(), WritePurpose::Needed);
-        parameters.resumed.insert(partial.unwrap()).write_at(0, &vec![2; earlier_bytes]).unwrap();
+        parameters.resumed.insert(partial.unwrap()).append(&vec![2; earlier_bytes]).unwrap();
     }
     let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
     let mut reader = download.unprotected_reader();
@@ -209,7 +209,7 @@ async fn unread_chunked_download_stops_after_its_listed_size() {
     let Ok(download) = starter.start_download(parameters).await else { panic!("the download did not start") };
     wait_until(&download, || !download.should_continue() || download.ending.get().is_some()).await;
     node.downloads.suspend_all().await;
-    let received = download.partial.received_byte_count();
+    let received = download.partial.received_len();
     assert!((LISTED_BYTES..4 * LISTED_BYTES).contains(&received), "{received} bytes");
 }
 

@@ -29,7 +29,7 @@ impl Download {
     /// Returns whether everybody has left a download that would still take much of the uplink. A prefetch has its own
     /// throttle instead.
     pub(super) fn is_abandoned(&self) -> bool {
-        let is_long = self.partial.total_length() > Some(self.partial.received_byte_count() + SMALL_FILE_BYTES_MAX);
+        let is_long = self.partial.total_length() > Some(self.partial.received_len() + SMALL_FILE_BYTES_MAX);
         is_long && !self.is_awaited() && self.options.throttle.is_none() && !self.is_copy_of_cached_file()
     }
 

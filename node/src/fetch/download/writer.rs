@@ -35,15 +35,20 @@ pub(super) struct FileWriter<'a> {
 
 impl<'a> FileWriter<'a> {
     pub(super) fn new(download: &'a Download, hasher: &'a DownloadHasher) -> Self {
-        Self { download, hasher, buffer: WriteBuffer::starting_at(0), notified_until: 0, notified_at: Instant::now() }
+        let start = download.partial.received_len();
+        Self {
+            download,
+            hasher,
+            buffer: WriteBuffer::starting_at(start),
+            notified_until: start,
+            notified_at: Instant::now(),
+        }
     }
 
-    /// Accepts the bytes at offset `at`, and writes the blocks that are complete.
+    /// Accepts the next bytes of the file, and writes the blocks that are complete.
     pub(super) fn push(&mut self, at: u64, bytes: Bytes) -> Result<(), Fault> {
         if at != self.buffer.end {
-            self.write_all()?;
-            self.buffer = WriteBuffer::starting_at(at);
-            self.notified_until = at;
+            return Err(Fault::internal("a download has received bytes out of order; please report this bug"));
         }
         self.buffer.push(bytes);
         while let Some(end) = self.buffer.next_write_end_offset() {
@@ -75,9 +80,8 @@ impl<'a> FileWriter<'a> {
         if parts.is_empty() {
             return Ok(());
         }
-        let written = self.download.partial.write_buffers_at(start, &parts)?;
-        // If the file already had some of these bytes, the hasher must read them from the file.
-        self.hasher.hash_written_bytes(start, if written { &parts } else { &[] })
+        self.download.partial.append_buffers(&parts)?;
+        self.hasher.hash_written_bytes(start, &parts)
     }
 
     /// Awaits `work`, first flushing the buffer if `work` is not ready immediately.

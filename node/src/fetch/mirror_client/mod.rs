@@ -123,7 +123,7 @@ impl MirrorClient {
         if let Some(partial_object) = partial.filter(|partial| !partial.has_ended()) {
             let resume_request = resume::build_resume_request(
                 partial_object.version_identifiers(),
-                partial_object.end_of_received_data_at(0),
+                partial_object.received_len(),
                 None,
                 true,
             );
@@ -283,7 +283,7 @@ fn is_resume_response_usable(partial: &PartialObject, result: &Result<UpstreamRe
         Ok(response) => match response.status.as_u16() {
             206 => resume::continues_same_version(
                 partial.version_identifiers(),
-                partial.end_of_received_data_at(0),
+                partial.received_len(),
                 response.status,
                 &response.headers,
             ),

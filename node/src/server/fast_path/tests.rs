@@ -158,7 +158,7 @@ impl TestNode {
             confirmed_at: None,
         };
         let partial = self.store.begin_download(metadata, WritePurpose::Needed).unwrap();
-        partial.write_at(0, &object_content(size)).unwrap();
+        partial.append(&object_content(size)).unwrap();
         partial.finish_and_verify_hashes(size).unwrap();
         partial.commit_to_cache().unwrap();
     }

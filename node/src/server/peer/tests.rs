@@ -74,7 +74,7 @@ impl TestNode {
             .store
             .begin_download(example_object_metadata(PACKAGE_URL, Some(content.len())), WritePurpose::Needed)
             .unwrap();
-        partial.write_at(0, content).unwrap();
+        partial.append(content).unwrap();
         partial.hash_received_blocks().unwrap();
         partial.finish_and_verify_hashes(content.len() as u64).unwrap();
         partial.commit_to_cache().unwrap()

@@ -158,7 +158,7 @@ impl IndexLoader {
             let output = BufWriter::with_capacity(WRITE_BUFFER_BYTES, Appender(&partial));
             let commit = |()| {
                 partial
-                    .finish_and_verify_hashes(partial.received_byte_count())
+                    .finish_and_verify_hashes(partial.received_len())
                     .and_then(|_| partial.commit_to_cache())
                     .map_err(io::Error::other)
             };
@@ -179,7 +179,7 @@ struct Appender<'a>(&'a PartialObject);
 
 impl Write for Appender<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write_at(self.0.received_byte_count(), bytes).map(|_| bytes.len()).map_err(io::Error::other)
+        self.0.append(bytes).map(|()| bytes.len()).map_err(io::Error::other)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -102,8 +102,7 @@ impl MappedFile {
     }
 
     pub(super) fn is_range_verified(&self, range: &Range<u64>) -> bool {
-        self.is_fully_verified.load(Ordering::Acquire)
-            || self.lock_verified_ranges().ranges.first_gap(range.clone()).is_none()
+        self.is_fully_verified.load(Ordering::Acquire) || self.lock_verified_ranges().ranges.covers(range)
     }
 
     pub(super) fn lock_verified_ranges(&self) -> MutexGuard<'_, VerifiedRanges> {
@@ -112,11 +111,11 @@ impl MappedFile {
 
     pub(super) fn mark_verified(&self, block: Range<u64>, now: Timestamp) {
         let mut verified = self.lock_verified_ranges();
-        if verified.ranges.total_bytes() == 0 {
+        if verified.ranges.is_empty() {
             verified.since = now;
         }
         verified.ranges.insert(block);
-        if verified.ranges.first_gap(0..self.len()).is_none() {
+        if verified.ranges.covers(&(0..self.len())) {
             self.is_fully_verified.store(true, Ordering::Release);
         }
     }
@@ -134,10 +133,10 @@ impl MappedFile {
 
     pub(super) fn was_verified_recently(&self, range: &Range<u64>, now: Timestamp) -> bool {
         let mut verified = self.lock_verified_ranges();
-        if now.since(verified.since) >= HASH_VERIFICATION_TTL && verified.ranges.total_bytes() > 0 {
+        if now.since(verified.since) >= HASH_VERIFICATION_TTL && !verified.ranges.is_empty() {
             verified.ranges = RangeSet::default();
             self.is_fully_verified.store(false, Ordering::Release);
         }
-        verified.ranges.first_gap(range.clone()).is_none()
+        verified.ranges.covers(range)
     }
 }

@@ -24,7 +24,7 @@ impl PartialObject {
     /// Like [`Self::hash_received_blocks`], but stops after `bytes_max` bytes. Returns whether it had to stop early.
     pub fn hash_next_received_blocks(&self, bytes_max: u64) -> Result<bool, Fault> {
         let mut hasher = self.lock_hasher();
-        let received = self.contiguous_len.load(Ordering::Acquire);
+        let received = self.received_len();
         let end = received.min(hasher.hashed_len().saturating_add(bytes_max));
         self.hash_blocks_up_to(&mut hasher, end).map(|()| end < received)
     }
@@ -33,7 +33,7 @@ impl PartialObject {
     /// directly where possible, to avoid reading the data back from the file. Blocks on the disk.
     pub fn hash_written_buffers(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let mut hasher = self.lock_hasher();
-        self.hash_blocks_up_to(&mut hasher, self.contiguous_len.load(Ordering::Acquire).min(offset))?;
+        self.hash_blocks_up_to(&mut hasher, offset)?;
         if hasher.hashed_len() == offset {
             hasher.hash_complete_blocks(parts);
         }
@@ -43,7 +43,7 @@ impl PartialObject {
     /// Finishes hashing a complete download, verifies its expected digest and returns the object's hash. The host in a
     /// `WrongDigest` error is left empty for the caller to fill in. Blocks the calling thread.
     pub fn finish_and_verify_hashes(&self, total: u64) -> Result<ObjectId, Fault> {
-        if self.first_missing_range(0..total).is_some() {
+        if self.received_len() < total {
             return Err(Fault::internal("a download was finalised before all of its bytes had arrived"));
         }
         let mut hasher = self.lock_hasher();

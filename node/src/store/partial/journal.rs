@@ -1,7 +1,8 @@
-//! Records the received ranges of a download in a journal file, so that the download can be resumed after a restart.
+//! Records the progress of a download in a journal file, so that the download can be resumed after a restart.
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,20 +16,17 @@ use super::super::blocks::HASH_BLOCK_BYTES;
 use super::super::files::{self, ReplacementFile, verify_checksum, with_checksum};
 use super::super::lazy_file::OpenDownloadFile;
 use super::super::object::{NewObjectMetadata, decode_status_and_headers, encode_status_and_headers};
-use super::super::ranges::RangeSet;
-use super::PartialObject;
+use super::{BYTES_PER_WRITE_MAX, PartialObject};
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::store::{Store, WritePurpose};
 
-/// The journal file, which records a download's received ranges for resuming, is updated only after at least this many
-/// new bytes have arrived.
+/// The journal file is updated only after at least this many new bytes have arrived.
 pub(super) const BYTES_BETWEEN_JOURNAL_UPDATES_MIN: u64 = 8 * 1024 * 1024;
 
-/// Minimum time between two updates of the journal file that records a download's received ranges for resuming. Each
-/// update syncs all received data to disk.
+/// Minimum time between two updates of the journal file. Each update syncs all received data to disk.
 pub(super) const JOURNAL_UPDATE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
@@ -40,7 +38,9 @@ struct ResumeJournal {
     fields: Vec<(String, Vec<u8>)>,
     total: Option<u64>,
     digest: Option<Digest>,
-    present: RangeSet,
+    /// The received ranges, in ascending order. Release 0.15.0 and earlier ones can have written several, of which only
+    /// the one at the start of the file is resumed.
+    present: Vec<Range<u64>>,
 }
 
 /// A checksum of a download's received data, used to detect damage before resuming. It is stored after the
@@ -56,26 +56,23 @@ struct ReceivedDataChecksum {
 impl ReceivedDataChecksum {
     /// Computes the checksum of a partial file. It covers `block_hashes`, the chaining values of the first 64 KiB
     /// blocks, followed by all received bytes after those blocks.
-    fn compute(file: &File, block_hashes: &[ChainingValue], present: &RangeSet) -> io::Result<Self> {
+    fn compute(file: &File, block_hashes: &[ChainingValue], present: &[Range<u64>]) -> io::Result<Self> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(block_hashes.as_flattened());
-        let mut at = block_hashes.len() as u64 * HASH_BLOCK_BYTES;
+        let hashed_len = block_hashes.len() as u64 * HASH_BLOCK_BYTES;
         let mut buffer = Vec::new();
-        while let Some(part) = present.next_range(at) {
-            // Read at most 64 KiB at a time.
-            buffer.resize(usize::try_from((part.end - part.start).min(HASH_BLOCK_BYTES)).unwrap_or(0), 0);
-            file.read_exact_at(&mut buffer, part.start)?;
-            hasher.update(&buffer);
-            at = part.start + buffer.len() as u64;
+        for range in present {
+            for at in (range.start.max(hashed_len)..range.end).step_by(BYTES_PER_WRITE_MAX) {
+                buffer.resize(usize::try_from(range.end - at).unwrap_or(usize::MAX).min(BYTES_PER_WRITE_MAX), 0);
+                file.read_exact_at(&mut buffer, at)?;
+                hasher.update(&buffer);
+            }
         }
         Ok(Self { groups: block_hashes.len(), hash: *hasher.finalize().as_bytes() })
     }
 
-    fn matches(&self, file: &File, present: &RangeSet) -> bool {
-        let len = self.groups as u64 * HASH_BLOCK_BYTES;
-        let block_hashes =
-            if len <= present.end_of_range_containing(0) { compute_block_hashes(file, len) } else { None };
-        block_hashes
+    fn matches(&self, file: &File, present: &[Range<u64>]) -> bool {
+        compute_block_hashes(file, self.groups as u64 * HASH_BLOCK_BYTES)
             .is_some_and(|block_hashes| Self::compute(file, &block_hashes, present).is_ok_and(|found| found == *self))
     }
 }
@@ -97,8 +94,9 @@ impl PartialObject {
         };
         let file = files::open_for_writing(&store.files().partial_download_path(&key)).ok()?;
         let len = file.metadata().ok()?.len();
+        let received_len = journal.present.first().filter(|range| range.start == 0)?.end;
         let is_consistent =
-            metadata.key == key && journal.present.is_valid(len) && metadata.total.is_none_or(|total| total == len);
+            metadata.key == key && received_len <= len && metadata.total.is_none_or(|total| total == len);
         let is_data_intact = || {
             let checksum = postcard::from_bytes::<ReceivedDataChecksum>(checksum);
             checksum.is_ok_and(|checksum| checksum.matches(&file, &journal.present))
@@ -107,7 +105,7 @@ impl PartialObject {
             return None;
         }
         let open_file = OpenDownloadFile::new(file, metadata.total).ok()?;
-        Some(Self::new(store, metadata, WritePurpose::Needed, open_file.into(), journal.present, Some(key_guard)))
+        Some(Self::new(store, metadata, WritePurpose::Needed, open_file.into(), received_len, Some(key_guard)))
     }
 
     /// Stops recording received bytes, so that a later download never resumes from bytes that arrive after this call.
@@ -120,7 +118,7 @@ impl PartialObject {
         let last = Timestamp(self.journalled_at.load(Ordering::Relaxed));
         !self.is_journal_frozen.load(Ordering::Relaxed)
             && !self.is_temporary()
-            && self.received_byte_count() >= self.journalled.load(Ordering::Relaxed) + BYTES_BETWEEN_JOURNAL_UPDATES_MIN
+            && self.received_len() >= self.journalled.load(Ordering::Relaxed) + BYTES_BETWEEN_JOURNAL_UPDATES_MIN
             && self.store.clock().now().since(last) >= JOURNAL_UPDATE_INTERVAL_MIN
     }
 
@@ -131,7 +129,7 @@ impl PartialObject {
     /// Fails if the received data cannot be synced.
     pub fn update_journal(&self) -> Result<(), Fault> {
         self.journalled_at.store(self.store.clock().now().0, Ordering::Relaxed);
-        let synced = self.fsync_received_ranges()?;
+        let synced = self.fsync_received_bytes()?;
         let _ = self.write_journal(synced);
         Ok(())
     }
@@ -145,7 +143,7 @@ impl PartialObject {
         let resumable_bytes = if self.is_journal_frozen.load(Ordering::Relaxed) {
             self.journalled.load(Ordering::Relaxed)
         } else {
-            self.received_byte_count()
+            self.received_len()
         };
         if resumable_bytes == 0 || self.is_temporary() || self.ended.load(Ordering::Relaxed) {
             self.discard();
@@ -155,29 +153,28 @@ impl PartialObject {
         if !self.is_own_file_in_place() {
             return Ok(());
         }
-        self.write_journal(self.fsync_received_ranges()?)
+        self.write_journal(self.fsync_received_bytes()?)
     }
 
-    /// Syncs the file and returns the ranges that are now durable, which exclude bytes that arrived during the sync.
-    pub(super) fn fsync_received_ranges(&self) -> Result<RangeSet, Fault> {
-        let present = self.lock_received_ranges().clone();
+    /// Syncs the file and returns the length that is now durable, which excludes bytes that arrived during the sync.
+    pub(super) fn fsync_received_bytes(&self) -> Result<u64, Fault> {
+        let synced_len = self.received_len();
         self.ensure_file()?.file.sync_data().map_err(|e| Fault::from_disk_error("syncing a download", &e))?;
-        Ok(present)
+        Ok(synced_len)
     }
 
-    /// Writes the journal, which records that the ranges in `present` have been received. The hashing job and the
+    /// Writes the journal, which records that `bytes_present` bytes have been received. The hashing job and the
     /// code that ends the download can call this concurrently. The journal that covers more bytes is then kept.
-    pub(super) fn write_journal(&self, present: RangeSet) -> Result<(), Fault> {
+    pub(super) fn write_journal(&self, bytes_present: u64) -> Result<(), Fault> {
         if self.is_journal_frozen.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let bytes_present = present.total_bytes();
+        let present = Vec::from_iter(Some(0..bytes_present));
         let error = |e: io::Error| Fault::from_disk_error("writing the resume journal of a download", &e);
         let checksum = {
             let hashing = self.lock_hasher();
-            let hashed_blocks = usize::try_from(present.end_of_range_containing(0) / HASH_BLOCK_BYTES)
-                .unwrap_or(0)
-                .min(hashing.block_hashes.len());
+            let hashed_blocks =
+                usize::try_from(bytes_present / HASH_BLOCK_BYTES).unwrap_or(0).min(hashing.block_hashes.len());
             ReceivedDataChecksum::compute(&self.ensure_file()?.file, &hashing.block_hashes[..hashed_blocks], &present)
                 .map_err(error)?
         };
@@ -206,5 +203,33 @@ impl PartialObject {
         self.journalled.store(bytes_present, Ordering::Relaxed);
         self.store.lock_partial_files().record_journal_written(self.metadata.key);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::{example_metadata, open_store_in};
+
+    #[test]
+    fn earlier_journal_with_a_gap_is_resumed_at_the_gap() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        let metadata = example_metadata("http://example.org/p", Some(100));
+        let key = metadata.key;
+        let partial = store.begin_download(metadata, WritePurpose::Needed).unwrap();
+        partial.append(&[1; 100]).unwrap();
+        partial.suspend().unwrap();
+
+        let path = store.files().download_journal_path(&key);
+        let bytes = fs::read(&path).unwrap();
+        let (journal, _) = postcard::take_from_bytes::<ResumeJournal>(verify_checksum(&bytes).unwrap()).unwrap();
+        let journal = ResumeJournal { present: vec![0..10, 50..70], ..journal };
+        let checksum = ReceivedDataChecksum { groups: 0, hash: *blake3::hash(&[1; 30]).as_bytes() };
+        fs::write(&path, with_checksum(&postcard::to_vec(&(journal, checksum)).unwrap())).unwrap();
+
+        let resumed = store.resume_download(key).unwrap();
+        resumed.append(&[2; 90]).unwrap();
+        assert_eq!(resumed.read_bytes(0..100).unwrap(), [&[1; 10][..], &[2; 90]].concat());
     }
 }

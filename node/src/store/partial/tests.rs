@@ -28,27 +28,24 @@ fn sha256(bytes: &[u8]) -> Digest {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// An object's ID is the plain BLAKE3 hash of its content. This holds for any size and order of the chunks, whether
+    /// An object's ID is the plain BLAKE3 hash of its content. This holds for any size of the chunks, whether
     /// they are hashed from memory or from the file, and whether or not the length is known in advance.
     #[test]
-    fn object_id_is_blake3_of_content_for_any_write_order(
+    fn object_id_is_blake3_of_content_for_any_chunks(
         len in prop_oneof![Just(0), Just(1), Just(HASH_BLOCK_LEN - 1), Just(HASH_BLOCK_LEN), Just(HASH_BLOCK_LEN + 1), Just(2 * HASH_BLOCK_LEN), 1..5 * HASH_BLOCK_LEN],
         is_length_known: bool,
         seed in any::<u64>(),
-        in_order: bool,
         size in prop_oneof![Just(30_011), Just(HASH_BLOCK_LEN), Just(2 * HASH_BLOCK_LEN), 1000..3 * HASH_BLOCK_LEN],
     ) {
         let dir = tempfile::tempdir().unwrap();
         let content = example_content(len);
         let partial = begin_example_download(&dir, is_length_known.then_some(len as u64), Some(sha256(&content)));
-        let mut chunks: Vec<_> = content.chunks(size).enumerate().collect();
         let rng = |i: &usize| blake3::hash(&(seed ^ *i as u64).to_le_bytes()).as_bytes().to_vec();
-        chunks.sort_by_key(|(i, _)| if in_order { Vec::new() } else { rng(i) });
-        for (i, chunk) in chunks {
+        for (i, chunk) in content.chunks(size).enumerate() {
             match rng(&i)[2] % 2 {
-                0 => partial.write_at((i * size) as u64, chunk).unwrap(),
-                _ => partial.write_buffers_at((i * size) as u64, &[Bytes::copy_from_slice(chunk)]).unwrap(),
-            };
+                0 => partial.append(chunk).unwrap(),
+                _ => partial.append_buffers(&[Bytes::copy_from_slice(chunk)]).unwrap(),
+            }
             match rng(&i)[0] % 4 {
                 0 => {}
                 1 => partial.hash_received_blocks().unwrap(),
@@ -59,7 +56,7 @@ proptest! {
                 }
             }
         }
-        prop_assert_eq!(partial.first_missing_range(0..len as u64), None);
+        prop_assert_eq!(partial.received_len(), len as u64);
         let object = partial.finish_and_verify_hashes(len as u64).unwrap();
         prop_assert_eq!(object.0, *blake3::hash(&content).as_bytes());
         prop_assert_eq!(&partial.read_bytes(0..len as u64).unwrap()[..], &content[..]);
@@ -77,13 +74,13 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
         let partial_object = store
             .begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed)
             .unwrap();
-        partial_object.write_buffers_at(0, &[content.slice(..1000)]).unwrap();
+        partial_object.append_buffers(&[content.slice(..1000)]).unwrap();
         assert_eq!((files(), partial_object.try_read_bytes(0..1000).unwrap()), (0, content.slice(..1000)));
         partial_object
     };
     // The first chunk is written to disk when more data arrives, or when the download is suspended.
     let partial_object = begin();
-    partial_object.write_buffers_at(1000, &[content.slice(1000..2000)]).unwrap();
+    partial_object.append_buffers(&[content.slice(1000..2000)]).unwrap();
     assert_eq!((files(), partial_object.try_read_bytes(0..2000).unwrap()), (1, content.slice(..2000)));
     partial_object.discard();
     let partial_object = begin();
@@ -96,7 +93,7 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
     // A discarded download never creates a file under `partial/`.
     let partial_object = begin();
     partial_object.discard();
-    partial_object.write_buffers_at(1000, &[content.slice(1000..)]).unwrap();
+    partial_object.append_buffers(&[content.slice(1000..)]).unwrap();
     partial_object.finish_and_verify_hashes(2 * HASH_BLOCK_BYTES).unwrap();
     partial_object.commit_to_cache().unwrap();
     assert_eq!((files(), partial_object.try_read_bytes(0..2 * HASH_BLOCK_BYTES).unwrap()), (0, content.clone()));
@@ -106,7 +103,7 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
     // A file takes the place of the directory, because the store would recreate a directory that is only missing.
     fs::rename(&partial, dir.path().join("away")).unwrap();
     fs::write(&partial, "").unwrap();
-    assert!(partial_object.write_buffers_at(1000, &[content.slice(1000..2000)]).is_err());
+    assert!(partial_object.append_buffers(&[content.slice(1000..2000)]).is_err());
     assert_eq!(partial_object.try_read_bytes(0..1000).unwrap(), content.slice(..1000));
     assert!(
         store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed).is_err()
@@ -121,44 +118,17 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
 }
 
 #[test]
-fn received_bytes_are_never_overwritten() {
-    let dir = tempfile::tempdir().unwrap();
-    let partial = begin_example_download(&dir, Some(1000), None);
-    assert!(partial.write_at(300, &[1; 100]).unwrap());
-    let parts = [Bytes::from(vec![2; 350]), Bytes::from(vec![2; 650])];
-    assert!(!partial.write_buffers_at(0, &parts).unwrap(), "part of the range was already present");
-    let expected = [vec![2; 300], vec![1; 100], vec![2; 600]].concat();
-    assert_eq!(partial.read_bytes(0..1000).unwrap(), expected);
-    assert!(!partial.write_at(0, &[3; 1000]).unwrap());
-    assert_eq!(partial.finish_and_verify_hashes(1000).unwrap().0, *blake3::hash(&expected).as_bytes());
-    assert_eq!(partial.read_bytes(0..1000).unwrap(), expected);
-    partial.suspend().unwrap();
-    assert!(partial.write_at(10, &[1; 10]).is_err(), "a suspended download cannot be written");
-}
-
-#[test]
 fn missing_bytes_are_not_served() {
     for is_length_known in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let partial = begin_example_download(&dir, is_length_known.then_some(1000), None);
-        partial.write_at(100, &[1; 100]).unwrap();
-        partial.write_at(300, &[2; 100]).unwrap();
-        assert_eq!(
-            (
-                partial.end_of_received_data_at(0),
-                partial.end_of_received_data_at(150),
-                partial.end_of_received_data_at(200)
-            ),
-            (0, 200, 200)
-        );
-        assert_eq!(
-            (partial.first_missing_range(0..1000), partial.first_missing_range(150..400)),
-            (Some(0..100), Some(200..300))
-        );
-        assert!(partial.read_bytes(0..150).is_err() && partial.read_bytes(150..201).is_err());
+        partial.append(&[1; 200]).unwrap();
+        assert!(partial.read_bytes(150..201).is_err() && partial.read_bytes(300..400).is_err());
         assert_eq!(partial.read_bytes(150..200).unwrap(), vec![1; 50]);
-        assert!(partial.finish_and_verify_hashes(1000).is_err(), "there are gaps");
-        assert_eq!(partial.write_at(950, &[0; 51]).is_err(), is_length_known, "the write extends past the end");
+        assert!(partial.finish_and_verify_hashes(1000).is_err(), "the file is incomplete");
+        assert_eq!(partial.append(&[0; 801]).is_err(), is_length_known, "the write extends past the end");
+        partial.suspend().unwrap();
+        assert!(partial.append(&[1]).is_err(), "a suspended download cannot be written");
     }
 }
 
@@ -168,7 +138,7 @@ fn wrong_digest_is_detected_at_every_length() {
         let dir = tempfile::tempdir().unwrap();
         let content = example_content(len);
         let partial = begin_example_download(&dir, Some(len as u64), Some(sha256(b"something else")));
-        partial.write_at(0, &content).unwrap();
+        partial.append(&content).unwrap();
         partial.hash_received_blocks().unwrap();
         let fault = partial.finish_and_verify_hashes(len as u64).unwrap_err();
         let Cause::WrongDigest { expected, got, .. } = fault.cause else { panic!("{fault}") };
@@ -201,7 +171,7 @@ async fn unverified_download_is_not_cached_and_leaves_no_files() {
             WritePurpose::Needed,
         )
         .unwrap();
-    partial.write_at(0, &[0; 10]).unwrap();
+    partial.append(&[0; 10]).unwrap();
     assert!(partial.finish_and_verify_hashes(10).is_err());
     assert!(partial.commit_to_cache().is_err());
     assert!(store.lookup(partial.metadata().key).await.unwrap().is_none());
@@ -221,13 +191,13 @@ fn a_reader_on_another_thread_sees_only_what_was_written() {
         let partial = begin_example_download(&dir, is_length_known.then_some(content.len() as u64), None);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                for (i, chunk) in content.chunks(4099).enumerate() {
-                    partial.write_at(i as u64 * 4099, chunk).unwrap();
+                for chunk in content.chunks(4099) {
+                    partial.append(chunk).unwrap();
                 }
             });
             let mut at = 0;
             while at < content.len() {
-                let until = partial.end_of_received_data_at(at as u64) as usize;
+                let until = partial.received_len() as usize;
                 assert!(partial.read_bytes(at as u64..until as u64).unwrap() == content[at..until]);
                 at = until;
             }
@@ -249,14 +219,13 @@ fn suspended_download_resumes_with_its_data() {
             WritePurpose::Needed,
         )
         .unwrap();
-    partial.write_at(0, &content[..HASH_BLOCK_LEN + 5]).unwrap();
-    partial.write_at(2 * HASH_BLOCK_BYTES, &content[2 * HASH_BLOCK_LEN..]).unwrap();
+    partial.append(&content[..HASH_BLOCK_LEN + 5]).unwrap();
     partial.suspend().unwrap();
     let key = partial.metadata().key;
     drop(partial);
     let partial = store.resume_download(key).unwrap();
-    assert_eq!(partial.first_missing_range(0..3 * HASH_BLOCK_BYTES), Some(HASH_BLOCK_BYTES + 5..2 * HASH_BLOCK_BYTES));
-    partial.write_at(HASH_BLOCK_BYTES + 5, &content[HASH_BLOCK_LEN + 5..2 * HASH_BLOCK_LEN]).unwrap();
+    assert_eq!(partial.received_len(), HASH_BLOCK_BYTES + 5);
+    partial.append(&content[HASH_BLOCK_LEN + 5..]).unwrap();
     assert_eq!(partial.finish_and_verify_hashes(3 * HASH_BLOCK_BYTES).unwrap().0, *blake3::hash(&content).as_bytes());
     partial.suspend().unwrap();
     drop(partial);
@@ -282,18 +251,18 @@ fn journal_is_not_replaced_by_one_that_covers_fewer_bytes() {
     let (store, _) = open_store_in(&dir);
     let partial =
         store.begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES)), WritePurpose::Needed).unwrap();
-    partial.write_at(0, &example_content(HASH_BLOCK_LEN)).unwrap();
-    let earlier_ranges = partial.fsync_received_ranges().unwrap();
-    partial.write_at(HASH_BLOCK_BYTES, &example_content(HASH_BLOCK_LEN)).unwrap();
+    partial.append(&example_content(HASH_BLOCK_LEN)).unwrap();
+    let earlier_len = partial.fsync_received_bytes().unwrap();
+    partial.append(&example_content(HASH_BLOCK_LEN)).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..2 {
-            scope.spawn(|| (0..200).for_each(|_| partial.write_journal(earlier_ranges.clone()).unwrap()));
+            scope.spawn(|| (0..200).for_each(|_| partial.write_journal(earlier_len).unwrap()));
             scope.spawn(|| (0..20).for_each(|_| partial.suspend().unwrap()));
         }
     });
-    partial.write_journal(earlier_ranges).unwrap();
+    partial.write_journal(earlier_len).unwrap();
     let resumed = store.resume_download(partial.metadata().key).unwrap();
-    assert_eq!(resumed.first_missing_range(0..4 * HASH_BLOCK_BYTES), Some(2 * HASH_BLOCK_BYTES..4 * HASH_BLOCK_BYTES));
+    assert_eq!(resumed.received_len(), 2 * HASH_BLOCK_BYTES);
     assert_eq!(
         fs::read_dir(dir.path().join("partial")).unwrap().count(),
         2,
@@ -312,19 +281,19 @@ fn journal_update_is_due_after_enough_bytes_and_time() {
         )
         .unwrap();
     let chunk = vec![1; usize::try_from(BYTES_BETWEEN_JOURNAL_UPDATES_MIN).unwrap()];
-    partial.write_at(0, &chunk).unwrap();
+    partial.append(&chunk).unwrap();
     assert!(!partial.is_journal_update_due(), "the journal interval has not passed yet");
     clock.advance(JOURNAL_UPDATE_INTERVAL_MIN);
     assert!(partial.is_journal_update_due());
     partial.update_journal().unwrap();
     clock.advance(JOURNAL_UPDATE_INTERVAL_MIN);
     assert!(!partial.is_journal_update_due(), "no new data has arrived");
-    partial.write_at(BYTES_BETWEEN_JOURNAL_UPDATES_MIN, &chunk).unwrap();
+    partial.append(&chunk).unwrap();
     assert!(partial.is_journal_update_due());
     let key = partial.metadata().key;
     drop(partial);
     assert_eq!(
-        store.resume_download(key).unwrap().received_byte_count(),
+        store.resume_download(key).unwrap().received_len(),
         BYTES_BETWEEN_JOURNAL_UPDATES_MIN,
         "only journalled bytes are resumed"
     );
@@ -336,10 +305,10 @@ fn old_journal_is_never_applied_to_newer_download() {
     let (store, _) = open_store_in(&dir);
     let older =
         store.begin_download(example_metadata(EXAMPLE_URL, Some(HASH_BLOCK_BYTES)), WritePurpose::Needed).unwrap();
-    older.write_at(0, &example_content(HASH_BLOCK_LEN)).unwrap();
+    older.append(&example_content(HASH_BLOCK_LEN)).unwrap();
     let newer =
         store.begin_download(example_metadata(EXAMPLE_URL, Some(HASH_BLOCK_BYTES)), WritePurpose::Needed).unwrap();
-    newer.write_at(0, &[1]).unwrap();
+    newer.append(&[1]).unwrap();
     older.suspend().unwrap();
     assert!(store.resume_download(newer.metadata().key).is_none());
 }
@@ -349,10 +318,10 @@ async fn newer_download_of_same_key_replaces_older_download() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
     let older = store.begin_download(example_metadata(EXAMPLE_URL, Some(10)), WritePurpose::Needed).unwrap();
-    older.write_at(0, &[1; 10]).unwrap();
+    older.append(&[1; 10]).unwrap();
     older.finish_and_verify_hashes(10).unwrap();
     let newer = store.begin_download(example_metadata(EXAMPLE_URL, Some(10)), WritePurpose::Needed).unwrap();
-    newer.write_at(0, &[2; 10]).unwrap();
+    newer.append(&[2; 10]).unwrap();
     newer.finish_and_verify_hashes(10).unwrap();
     // Commit the older of two downloads of the same URL. Its readers get the complete content, but lookups never find
     // it, either before or after the newer download is committed.
@@ -374,8 +343,7 @@ fn corrupted_partial_file_is_not_resumed() {
         let partial = store
             .begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES)), WritePurpose::Needed)
             .unwrap();
-        partial.write_at(0, &content[..HASH_BLOCK_LEN + 5]).unwrap();
-        partial.write_at(2 * HASH_BLOCK_BYTES, &content[2 * HASH_BLOCK_LEN..3 * HASH_BLOCK_LEN + 7]).unwrap();
+        partial.append(&content[..HASH_BLOCK_LEN + 5]).unwrap();
         partial.suspend().unwrap();
     };
     let flip = |at: u64| {
@@ -384,15 +352,10 @@ fn corrupted_partial_file_is_not_resumed() {
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[!byte[0]], at).unwrap();
     };
-    // Damage is detected in a complete 64 KiB block, in the bytes after that block, and in a range that arrived out of
-    // order. Ranges that were never received are not checked.
-    for (at, was_received) in [
-        (70, true),
-        (HASH_BLOCK_BYTES + 4, true),
-        (3 * HASH_BLOCK_BYTES + 6, true),
-        (HASH_BLOCK_BYTES + 5, false),
-        (4 * HASH_BLOCK_BYTES - 1, false),
-    ] {
+    // Damage is detected in a complete 64 KiB block, and in the received bytes after that block.
+    for (at, was_received) in
+        [(70, true), (HASH_BLOCK_BYTES + 4, true), (HASH_BLOCK_BYTES + 5, false), (4 * HASH_BLOCK_BYTES - 1, false)]
+    {
         suspended();
         flip(at);
         assert_eq!(store.resume_download(key).is_none(), was_received, "{at}");
@@ -411,10 +374,10 @@ fn bytes_that_arrive_after_the_journal_is_frozen_are_not_resumed() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
     let partial = store.begin_download(example_metadata(EXAMPLE_URL, Some(30)), WritePurpose::Needed).unwrap();
-    partial.write_at(0, &[1; 10]).unwrap();
+    partial.append(&[1; 10]).unwrap();
     partial.update_journal().unwrap();
     partial.freeze_journal();
-    partial.write_at(10, &[2; 10]).unwrap();
+    partial.append(&[2; 10]).unwrap();
     partial.suspend().unwrap();
-    assert_eq!(store.resume_download(partial.metadata().key).unwrap().received_byte_count(), 10);
+    assert_eq!(store.resume_download(partial.metadata().key).unwrap().received_len(), 10);
 }

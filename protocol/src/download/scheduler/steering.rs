@@ -221,7 +221,7 @@ impl Scheduler {
     }
 
     fn request_replacement(&mut self, now: Instant, source: Source, is_invited: bool) {
-        let Some(gap) = self.missing.first().cloned() else { return };
+        let Some(front) = self.front() else { return };
         let followed = self.at_front().next().map_or(Duration::ZERO, |transfer| now.since(transfer.opened_at));
         // Only a source that has proved faster is worth a long wait.
         let timeout = if is_invited {
@@ -229,7 +229,7 @@ impl Scheduler {
         } else {
             RESPONSE_TIMEOUT_MAX
         };
-        self.open(now, source, gap, Purpose::Replacement);
+        self.open(now, source, front..self.missing.end, Purpose::Replacement);
         self.steering.gives_up_at = now + timeout;
         self.steering.is_invited = is_invited;
         self.poll_again_at(self.steering.gives_up_at);
@@ -242,9 +242,9 @@ impl Scheduler {
         source: Source,
         comparison: &mut SourceComparison,
     ) {
-        let Some(gap) = self.missing.first().cloned() else { return };
+        let Some(front) = self.front() else { return };
         self.end_trial(now, comparison);
-        self.open_second_attempt(now, source, gap, Purpose::Replacement);
+        self.open_second_attempt(now, source, front..self.missing.end, Purpose::Replacement);
         self.steering.gives_up_at = now + RESPONSE_TIMEOUT_MAX;
         self.steering.is_invited = false;
     }

@@ -129,7 +129,7 @@ impl Bench {
                 (SourceSearch::among_holders(KEY), self.holders().next().map(|it| Source::Peer(it.peer)))
             }
         };
-        let mut scheduler = Scheduler::new(self.properties, search, source, Some(0..self.size));
+        let mut scheduler = Scheduler::new(self.properties, search, source, 0..self.size);
         self.servers
             .iter()
             .filter_map(|it| it.role)
