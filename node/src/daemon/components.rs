@@ -181,7 +181,7 @@ impl Components {
         snapshots.load_after_restart(&config.state_dir).await;
         let proxy = Proxy::new(&node, &fetch, snapshots.clone());
         let registries = RegistryCache::new(&node, &fetch, proxy.clone());
-        let python_pages = PythonIndexPages::new(&node, &fetch, proxy.clone());
+        let python_pages = PythonIndexPages::new(&node, &fetch, proxy.responder.clone());
         let routes = node.upstream.routes.clone();
         let transport = node.upstream.transport.clone();
         let logins = Logins::open(

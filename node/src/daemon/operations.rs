@@ -257,7 +257,8 @@ impl OperatorCommands for Components {
             // A node that is down may have the files too. It is listed before the purge as well as after it, because it
             // could return in between.
             let mut unanswered = self.statistics.names_of_down_nodes();
-            let summary = self.proxy.purge(&self.search.upstream_url_from_user_input(&url).await?, prefix).await?;
+            let summary =
+                self.proxy.operator.purge(&self.search.upstream_url_from_user_input(&url).await?, prefix).await?;
             unanswered.extend(summary.unanswered.into_iter().chain(self.statistics.names_of_down_nodes()));
             Ok(PurgeSummary { unanswered: unanswered.into_iter().collect(), ..summary })
         })

@@ -1,7 +1,7 @@
 //! Serves the files of build tools, which have no other source than their node. A build also depends on the files that
 //! do not exist, so the site records those responses of a named repository, and repeats them while upstream fails.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{LOCATION, SET_COOKIE};
@@ -12,32 +12,75 @@ use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
 use tokio::time::timeout;
 
+use super::content::RepositoryContent;
+use super::pass::Forwarder;
 use super::response::CACHE_STATUS;
-use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
+use super::{ClientRequest, ProxyResponse, ResponseContent};
 use crate::content::Url;
 use crate::family::{ContentClass, ExpectedContent, VersionSelector, is_released};
 use crate::fault::{Fault, is_temporary_failure};
-use crate::fetch::copy_into_cache;
+use crate::fetch::{FetchComponents, FetchPlanner, MirrorClient, NodeHandles, PeerFetcher, Purger, copy_into_cache};
+use crate::os::clock::Clock;
 use crate::os::tasks;
-use crate::repository::ResolvedUrl;
+use crate::repository::{KnownRepositories, ResolvedUrl};
 use crate::rules::FetchPurpose;
-use crate::rules::build_files::{RecordedStatus, cache_url_for_request, may_be_alias, names_web_page};
+use crate::rules::build_files::{RecordedStatus, SILENCE_LIMIT, cache_url_for_request, may_be_alias, names_web_page};
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
-use crate::store::NewObjectMetadata;
+use crate::store::{NewObjectMetadata, Store};
 use crate::telemetry::Outcome;
-use crate::upstream::{Request, resolve_reference};
+use crate::upstream::{HostHealth, Request, UplinkChecks, UpstreamClient, UpstreamComponents, resolve_reference};
 
-/// How long upstream may be silent before a client gets a recorded status or a peer's headers. Gradle gives up after 30
-/// seconds.
-pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+/// Serves the files of Maven, Gradle and npm.
+pub(super) struct BuildFiles {
+    store: Store,
+    repos: Arc<KnownRepositories>,
+    hops: Arc<NodeHeaderIdentity>,
+    clock: Clock,
+    host_health: Arc<HostHealth>,
+    upstreams: Arc<UpstreamClient>,
+    uplink_checks: Arc<UplinkChecks>,
+    planner: Arc<FetchPlanner>,
+    purger: Arc<Purger>,
+    peers: Arc<PeerFetcher>,
+    mirror_client: Arc<MirrorClient>,
+    forwarder: Arc<Forwarder>,
+    content: Arc<RepositoryContent>,
+}
 
-impl Proxy {
+impl BuildFiles {
+    pub(super) fn new(
+        node: &NodeHandles,
+        fetch: &FetchComponents,
+        forwarder: Arc<Forwarder>,
+        content: Arc<RepositoryContent>,
+    ) -> Arc<Self> {
+        let NodeHandles { store, repos, hops, clock, .. } = node.clone();
+        let UpstreamComponents { host_health, client: upstreams, uplink_checks, .. } = node.upstream.clone();
+        let FetchComponents { planner, purger, peers, mirror_client, .. } = fetch.clone();
+        Arc::new(Self {
+            store,
+            repos,
+            hops,
+            clock,
+            host_health,
+            upstreams,
+            uplink_checks,
+            planner,
+            purger,
+            peers,
+            mirror_client,
+            forwarder,
+            content,
+        })
+    }
+
     /// Serves a GET or HEAD request without credentials or unknown headers.
     pub(super) async fn serve_build_file(&self, request: ClientRequest) -> Result<ProxyResponse, Fault> {
         let Some(key) = cache_url_for_request(&request.key, &request.headers) else {
-            return self.pass_through(request, None).await;
+            return self.forwarder.pass_through(request, None).await;
         };
-        let is_named = self.0.repos.configured_name_for_url(&request.key).is_some();
+        let is_named = self.repos.configured_name_for_url(&request.key).is_some();
         let request = &ClientRequest { key, ..request };
         let mut serving = Box::pin(self.serve_shared_build_file(request));
         if !is_named || RequestDirectives::from_headers(&request.headers).only_if_cached {
@@ -70,7 +113,7 @@ impl Proxy {
             let is_web_page = has_html_content_type(&response.headers);
             if is_web_page && response.outcome == Outcome::Pass && !names_web_page(&request.key) {
                 drop(response);
-                response = self.pass_through(request.clone(), None).await?;
+                response = self.forwarder.pass_through(request.clone(), None).await?;
             } else if is_web_page || request.method == Method::HEAD {
                 response = Box::pin(self.find_redirect_within_repository(request)).await.unwrap_or(response);
             }
@@ -86,8 +129,8 @@ impl Proxy {
 
     /// Serves the file from the site's shared download.
     async fn serve_shared_build_file(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
-        let classification = self.0.repos.classify(&request.key);
-        let mut response = self.serve_with_mismatch_retry(request, &classification).await?;
+        let classification = self.repos.classify(&request.key);
+        let mut response = self.content.serve_with_mismatch_retry(request, &classification).await?;
         // Maven would return a load balancer's cookie with its further requests, which would then bypass the cache. A
         // redirect or a refusal can begin a login, and keeps its cookie.
         if matches!(response.status.as_u16(), 200..=299 | 304 | 404 | 410 | 429) {
@@ -99,24 +142,24 @@ impl Proxy {
     /// Forwards the client's own request, and returns the response if it redirects within the repository. Gradle follows
     /// the redirects of files and directory listings, and may have no route to another host.
     async fn find_redirect_within_repository(&self, request: &ClientRequest) -> Option<ProxyResponse> {
-        if self.0.host_health.known_outage_error(&request.url).is_some() {
+        if self.host_health.known_outage_error(&request.url).is_some() {
             return None;
         }
-        let response = timeout(SILENCE_LIMIT, self.pass_through(request.clone(), None)).await.ok()?.ok()?;
+        let response = timeout(SILENCE_LIMIT, self.forwarder.pass_through(request.clone(), None)).await.ok()?.ok()?;
         let target = resolve_reference(&request.url, response.headers.get(LOCATION)?.to_str().ok()?)?;
-        let is_within = self.0.repos.path_on_node(&target, &request.url).is_some();
+        let is_within = self.repos.path_on_node(&target, &request.url).is_some();
         (response.status.is_redirection() && is_within).then_some(response)
     }
 
     /// Returns whether all upstreams count as down. They are probed first, so that the first job after an outage sees new
     /// versions. A cached release does not wait for that.
     async fn is_upstream_still_down(&self, request: &ClientRequest) -> bool {
-        let is_down = || request.sources.iter().all(|source| self.0.host_health.known_outage_error(source).is_some());
+        let is_down = || request.sources.iter().all(|source| self.host_health.known_outage_error(source).is_some());
         if !is_down() {
             return false;
         }
         if !(is_released(&request.key) && self.is_cached_in_site(&request.key).await) {
-            self.0.uplink_checks.probe_host_if_down(&request.url, &request.requester).await;
+            self.uplink_checks.probe_host_if_down(&request.url, &request.requester).await;
         }
         is_down()
     }
@@ -124,13 +167,13 @@ impl Proxy {
     /// Returns whether upstream responds to another request, so that only the requested file is slow. The request is
     /// for the repository's own directory, because a reverse proxy can serve other paths while its backend hangs.
     async fn is_server_responding(&self, request: &ClientRequest) -> bool {
-        let repos = &self.0.repos;
+        let repos = &self.repos;
         let Some(name) = repos.configured_name_for_url(&request.key) else { return false };
         let Ok(ResolvedUrl { sources, .. }) = repos.resolve_path(name, "/") else { return false };
         let requested = sources.iter().find(|root| request.url.as_str().starts_with(root.as_str()));
         let Some(root) = requested.or(sources.first()).cloned() else { return false };
         let probe = Request::new(Method::HEAD, root, HeaderMap::new(), request.requester.clone());
-        let response = timeout(timeouts::DEADLINE, self.0.upstreams.send(probe)).await;
+        let response = timeout(timeouts::DEADLINE, self.upstreams.send(probe)).await;
         matches!(response, Ok(Ok(response)) if !response.status.is_server_error())
     }
 
@@ -139,8 +182,8 @@ impl Proxy {
     fn request_until_timeout(&self, request: &ClientRequest) {
         let expected = ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Current };
         let resolved = ResolvedUrl { key: request.key.clone(), sources: request.sources.clone() };
-        let fetch = self.0.planner.new_fetch(resolved, expected, FetchPurpose::Node);
-        let client = self.0.mirror_client.clone();
+        let fetch = self.planner.new_fetch(resolved, expected, FetchPurpose::Node);
+        let client = self.mirror_client.clone();
         tasks::spawn("wait for a silent repository", async move {
             drop(client.first_mirror_response(&fetch, &Method::HEAD).await);
         });
@@ -160,17 +203,17 @@ impl Proxy {
                 self.store_record(url).await;
             } else if recorded == RecordedStatus::Exists && status.is_success() {
                 // The file replaces this node's record. A peer's record is still true.
-                let _ = self.0.store.remove(url.key_hash()).await;
+                let _ = self.store.remove(url.key_hash()).await;
             } else if self.is_cached_in_site(&url).await {
                 let keys = BoundedVec::truncated([Key(url.key_hash().0)]);
-                self.0.purger.purge_on_all_nodes(PurgeTarget::Keys(keys)).await;
+                self.purger.purge_on_all_nodes(PurgeTarget::Keys(keys)).await;
             }
         }
     }
 
     async fn store_record(&self, url: Url) {
-        let store = &self.0.store;
-        let now = self.0.clock.now();
+        let store = &self.store;
+        let now = self.clock.now();
         let key = url.key_hash();
         if let Ok(Some(entry)) = store.lookup(key).await {
             store.record_hit(&entry, now);
@@ -194,7 +237,7 @@ impl Proxy {
             let is_sufficient = recorded == RecordedStatus::Missing || request.method == Method::HEAD;
             if is_sufficient && self.is_cached_in_site(&recorded.cache_url(&request.key)?).await {
                 let outcome = Outcome::Stale;
-                let headers = HeaderMap::from_iter([(CACHE_STATUS, self.0.hops.cache_status(outcome))]);
+                let headers = HeaderMap::from_iter([(CACHE_STATUS, self.hops.cache_status(outcome))]);
                 let status = recorded.http_status();
                 return Some(ProxyResponse { status, headers, content: ResponseContent::Empty, outcome, from: None });
             }
@@ -204,12 +247,12 @@ impl Proxy {
 
     /// Returns whether this node has an entry for `url`, or a peer confirms that it has one.
     async fn is_cached_in_site(&self, url: &Url) -> bool {
-        if self.0.store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some()) {
+        if self.store.lookup(url.key_hash()).await.is_ok_and(|entry| entry.is_some()) {
             return true;
         }
         let expected = ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Current };
         let resolved = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
-        let fetch = self.0.planner.new_fetch(resolved, expected, FetchPurpose::Node);
-        self.0.peers.fetch_headers_from_peers(&fetch).await.is_some()
+        let fetch = self.planner.new_fetch(resolved, expected, FetchPurpose::Node);
+        self.peers.fetch_headers_from_peers(&fetch).await.is_some()
     }
 }

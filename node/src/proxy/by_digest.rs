@@ -19,7 +19,6 @@
 use http::HeaderMap;
 
 use super::{ClientRequest, Proxy, ProxyResponse};
-use crate::family::classify_url;
 use crate::rules::may_select_content;
 
 impl Proxy {
@@ -30,17 +29,7 @@ impl Proxy {
         // that requests its digest.
         let public_headers = request.headers.iter().filter(|(name, _)| !may_select_content(name));
         request.headers = public_headers.map(|(name, value)| (name.clone(), value.clone())).collect::<HeaderMap>();
-        let downloads = &self.0.downloads;
-        if !downloads.is_downloading(&request.key.key_hash())
-            && let Some(other) = classify_url(&request.key).digest.and_then(|digest| downloads.find_by_digest(&digest))
-        {
-            let _ = tokio::time::timeout_at(request.requester.deadline(), async {
-                if let Some(entry) = other.wait_until_stored().await {
-                    self.0.store.link_url_and_digest(&entry).await;
-                }
-            })
-            .await;
-        }
+        self.finder.wait_for_other_download_of_digest(&request).await;
         self.handle(request, None).await
     }
 }

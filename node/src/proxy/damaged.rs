@@ -4,28 +4,47 @@ use std::sync::Arc;
 
 use http::{Method, StatusCode};
 
-use super::Proxy;
 use crate::family::VersionSelector;
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
-    CachingPolicy, Download, DownloadReader, FetchOutcome, FetchRequest, Rfc9111FetchState, Rfc9111Outcome,
+    ActiveDownloads, CachingPolicy, Download, DownloadReader, DownloadStarter, FetchComponents, FetchOutcome,
+    FetchPlanner, FetchRequest, MirrorClient, NodeHandles, Rfc9111FetchState, Rfc9111Fetcher, Rfc9111Outcome,
     default_request_headers,
 };
-use crate::repository::ResolvedUrl;
+use crate::repository::{KnownRepositories, ResolvedUrl};
 use crate::rules::version::VersionOrder;
 use crate::rules::{FetchPurpose, FileVersion};
-use crate::store::CacheEntry;
+use crate::snapshots::RepositorySnapshots;
+use crate::store::{CacheEntry, Store};
 
-impl Proxy {
+/// Replaces the object of a response that has already begun.
+pub(crate) struct DamagedObjects {
+    store: Store,
+    repos: Arc<KnownRepositories>,
+    downloads: ActiveDownloads,
+    planner: Arc<FetchPlanner>,
+    starter: Arc<DownloadStarter>,
+    mirror_client: Arc<MirrorClient>,
+    rfc9111: Arc<Rfc9111Fetcher>,
+    snapshots: RepositorySnapshots,
+}
+
+impl DamagedObjects {
+    pub(super) fn new(node: &NodeHandles, fetch: &FetchComponents, snapshots: RepositorySnapshots) -> Arc<Self> {
+        let NodeHandles { store, repos, downloads, .. } = node.clone();
+        let FetchComponents { planner, starter, mirror_client, rfc9111, .. } = fetch.clone();
+        Arc::new(Self { store, repos, downloads, planner, starter, mirror_client, rfc9111, snapshots })
+    }
+
     /// Drops a damaged object and returns a reader for a new download of the same version.
     ///
     /// # Errors
     /// Fails if the content cannot be downloaded again or has changed upstream.
-    pub async fn refetch_damaged_object(&self, entry: &Arc<CacheEntry>) -> Result<DownloadReader, Fault> {
+    pub(crate) async fn refetch_damaged_object(&self, entry: &Arc<CacheEntry>) -> Result<DownloadReader, Fault> {
         let damage = Fault::new(Cause::Corrupt { object: entry.object.to_string().into() });
-        self.0.store.remove_if_damaged(entry, &damage).await;
+        self.store.remove_if_damaged(entry, &damage).await;
         let fetch = self.replacement_fetch_for(entry);
-        let joined = match self.0.downloads.find_joinable(&entry.key) {
+        let joined = match self.downloads.find_joinable(&entry.key) {
             Some(download) => open_replacement(&download, &fetch).await,
             None => None,
         };
@@ -42,15 +61,15 @@ impl Proxy {
     }
 
     fn replacement_fetch_for(&self, entry: &CacheEntry) -> FetchRequest {
-        let mut classification = self.0.repos.classify(&entry.url);
+        let mut classification = self.repos.classify(&entry.url);
         classification.digest = classification.digest.or_else(|| entry.digest.clone());
-        let sources = self.0.repos.resolve(&entry.url).sources;
+        let sources = self.repos.resolve(&entry.url).sources;
         let resolved = ResolvedUrl { key: entry.url.clone(), sources };
         let mut expected = classification.expected_content();
         if let VersionSelector::Exact(checksum, _) = &mut expected.selector {
             checksum.size = Some(entry.size);
         }
-        FetchRequest { key: entry.key, ..self.0.planner.new_fetch(resolved, expected, FetchPurpose::Client) }
+        FetchRequest { key: entry.key, ..self.planner.new_fetch(resolved, expected, FetchPurpose::Client) }
     }
 
     async fn fetch_replacement(&self, entry: &CacheEntry, mut fetch: FetchRequest) -> Result<DownloadReader, Fault> {
@@ -59,7 +78,7 @@ impl Proxy {
         // this client.
         let response = if fetch.needed.expected.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
-            match self.0.snapshots.metadata.fetch(fetch.clone()).await.outcome {
+            match self.snapshots.metadata.fetch(fetch.clone()).await.outcome {
                 FetchOutcome::Downloading(download) => match open_replacement(&download, &fetch).await {
                     Some(reader) => return Ok(reader),
                     None => None,
@@ -72,7 +91,7 @@ impl Proxy {
         } else if entry.key == entry.url.key_hash() {
             (fetch.caching, fetch.headers) =
                 (CachingPolicy::Rfc9111(Rfc9111FetchState::default()), default_request_headers());
-            match self.0.rfc9111.fetch_non_repository_content(&fetch).await.outcome {
+            match self.rfc9111.fetch_non_repository_content(&fetch).await.outcome {
                 Rfc9111Outcome::Downloading(download) => match open_replacement(&download, &fetch).await {
                     Some(reader) => return Ok(reader),
                     None => None,
@@ -89,10 +108,10 @@ impl Proxy {
         };
         let response = match response {
             Some(response) => *response,
-            None => self.0.mirror_client.fetch_for_single_client(&fetch, &Method::GET).await?,
+            None => self.mirror_client.fetch_for_single_client(&fetch, &Method::GET).await?,
         };
         if response.status == StatusCode::OK {
-            self.0.starter.stream_response_uncached(&fetch, response)
+            self.starter.stream_response_uncached(&fetch, response)
         } else {
             Err(unavailable())
         }

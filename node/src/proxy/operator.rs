@@ -9,39 +9,63 @@ use imirror_protocol::Key;
 use imirror_protocol::message::{self, KEYS_PER_PURGE_MAX, PURGE_PREFIX_BYTES_MAX, PurgeTarget};
 use imirror_protocol::wire::{BoundedBytes, BoundedVec};
 
+use super::GeneratedCacheEntryKind;
+use super::rfc9111::OtherContent;
 use super::spelling::common_spellings;
-use super::{GeneratedCacheEntryKind, Proxy};
-use crate::config;
-use crate::content::{Digest, Url};
+use crate::cluster::site::Site;
+use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::fault::Fault;
-use crate::fetch::UsableCopy;
+use crate::fetch::{ActiveDownloads, FetchComponents, FetchPlanner, NodeHandles, Purger, StoredCopies, UsableCopy};
 use crate::repository::KnownRepositories;
 use crate::rules::CacheDecision;
 use crate::rules::FetchPurpose;
 use crate::rules::build_files::all_cache_urls;
 use crate::rules::packages::RequestDirectives;
-use crate::store::CacheEntry;
+use crate::snapshots::RepositorySnapshots;
+use crate::store::{CacheEntry, Store};
 use crate::telemetry::status::PurgeSummary;
 
-impl Proxy {
+/// Responds to the queries and commands of administrators and of Squid.
+pub(crate) struct CacheOperator {
+    store: Store,
+    site: Site,
+    repos: Arc<KnownRepositories>,
+    downloads: ActiveDownloads,
+    planner: Arc<FetchPlanner>,
+    copies: Arc<StoredCopies>,
+    purger: Arc<Purger>,
+    snapshots: RepositorySnapshots,
+    other: Arc<OtherContent>,
+}
+
+impl CacheOperator {
+    pub(super) fn new(
+        node: &NodeHandles,
+        fetch: &FetchComponents,
+        snapshots: RepositorySnapshots,
+        other: Arc<OtherContent>,
+    ) -> Arc<Self> {
+        let NodeHandles { store, site, repos, downloads, .. } = node.clone();
+        let FetchComponents { planner, copies, purger, .. } = fetch.clone();
+        Arc::new(Self { store, site, repos, downloads, planner, copies, purger, snapshots, other })
+    }
+
     /// Explains how a request for the URL `key` would be served. Returns the expected type and digest of the file, its
     /// cache entry if there is one, and a description for the operator.
-    pub async fn explain_cache_decision(&self, key: &Url) -> (ExpectedContent, Option<Arc<CacheEntry>>, &'static str) {
-        let classification = self.0.repos.classify(key);
+    pub(crate) async fn explain_cache_decision(
+        &self,
+        key: &Url,
+    ) -> (ExpectedContent, Option<Arc<CacheEntry>>, &'static str) {
+        let classification = self.repos.classify(key);
         let mut expected = classification.expected_content();
-        let uses_rfc9111 = !expected.class.is_repository_content()
-            && self.0.freshness.other == config::NonRepositoryContentPolicy::Rfc9111;
+        let uses_rfc9111 = !expected.class.is_repository_content() && self.other.is_cached;
         let (entry, decision) = if uses_rfc9111 {
-            self.rfc9111_cache_decision(key).await
+            self.other.rfc9111_cache_decision(key).await
         } else {
-            let needed = self
-                .0
-                .snapshots
-                .requirements
-                .requirement(key, &classification, None, RequestDirectives::default())
-                .await;
-            let copy = self.0.copies.find_usable_copy(key, &needed).await;
+            let needed =
+                self.snapshots.requirements.requirement(key, &classification, None, RequestDirectives::default()).await;
+            let copy = self.copies.find_usable_copy(key, &needed).await;
             expected = needed.expected;
             match copy {
                 Some(UsableCopy { entry, permit: Some(permit) }) => (Some(entry), CacheDecision::Serve(permit)),
@@ -67,24 +91,24 @@ impl Proxy {
     /// Returns whether `key` could be served without upstream: from the cache, a running download or a peer. Peers are
     /// not contacted. The summaries of their caches that this node holds are searched instead, which gives a wrong
     /// result about once in a few thousand lookups.
-    pub async fn can_serve_without_upstream(&self, key: &Url) -> bool {
-        let classification = self.0.repos.classify(key);
+    pub(crate) async fn can_serve_without_upstream(&self, key: &Url) -> bool {
+        let classification = self.repos.classify(key);
         if !classification.class.is_repository_content() {
             return matches!(
-                self.rfc9111_cache_decision(key).await.1,
+                self.other.rfc9111_cache_decision(key).await.1,
                 CacheDecision::Serve(_) | CacheDecision::ServeAndValidate(_)
             );
         }
         // Squid never revalidates what a sibling serves, although package managers demand that for metadata.
         let revalidate = classification.class == ContentClass::MutableMetadata;
         let directives = RequestDirectives { revalidate, ..RequestDirectives::ONLY_IF_CACHED };
-        let needed = self.0.snapshots.requirements.requirement(key, &classification, None, directives).await;
-        if let Some(copy) = self.0.copies.find_usable_copy(key, &needed).await {
+        let needed = self.snapshots.requirements.requirement(key, &classification, None, directives).await;
+        if let Some(copy) = self.copies.find_usable_copy(key, &needed).await {
             return copy.permit.is_some();
         }
-        let downloads = &self.0.downloads;
-        let site = &self.0.site;
-        let fetch = self.0.planner.new_fetch_for(self.0.repos.resolve(key), needed, FetchPurpose::Client);
+        let downloads = &self.downloads;
+        let site = &self.site;
+        let fetch = self.planner.new_fetch_for(self.repos.resolve(key), needed, FetchPurpose::Client);
         let is_on_peer = |key| fetch.plan.may_use_peers() && site.is_available_from_peers(key);
         let is_elsewhere = |key| downloads.is_downloading(key) || is_on_peer(key);
         !revalidate && [fetch.key, key.key_hash()].iter().any(is_elsewhere)
@@ -96,14 +120,14 @@ impl Proxy {
     /// # Errors
     /// Fails if the URL is too long, or if this node's cache cannot be updated. In the second case, the other nodes
     /// still receive the purge.
-    pub async fn purge(&self, url: &Url, is_prefix: bool) -> Result<PurgeSummary, Fault> {
-        let site = &self.0.site;
+    pub(crate) async fn purge(&self, url: &Url, is_prefix: bool) -> Result<PurgeSummary, Fault> {
+        let site = &self.site;
         let mut summary = PurgeSummary::default();
         let mut peers_with_objects = 0;
         let mut silent = BTreeSet::new();
         let mut local_fault = None;
         for target in self.purge_targets(url, is_prefix).await? {
-            match self.0.purger.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await {
+            match self.purger.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await {
                 Ok(removed) => summary.here += removed,
                 Err(fault) => local_fault = Some(fault),
             }
@@ -121,18 +145,16 @@ impl Proxy {
     async fn purge_targets(&self, url: &Url, is_prefix: bool) -> Result<Vec<PurgeTarget>, Fault> {
         let spellings = common_spellings(url);
         if is_prefix {
-            let repos = &self.0.repos;
+            let repos = &self.repos;
             return spellings.iter().map(|prefix| purge_target_for_prefix(repos, prefix.as_str())).collect();
         }
         let mut keys = BTreeSet::new();
         for url in &spellings {
-            let repos = &self.0.repos;
+            let repos = &self.repos;
             if repos.is_build_file(url) {
                 keys.extend(all_cache_urls(&repos.resolve(url).key).iter().map(|entry| Key(entry.key_hash().0)));
             }
-            if let PurgeTarget::Keys(keys_of_spelling) = self.purge_target_for_url(url).await? {
-                keys.extend(keys_of_spelling.iter().copied());
-            }
+            keys.extend(self.keys_to_purge(url).await?.into_iter().map(|key| Key(key.0)));
         }
         let target = |keys: &[Key]| PurgeTarget::Keys(BoundedVec::truncated(keys.iter().copied()));
         Ok(Vec::from_iter(keys).chunks(KEYS_PER_PURGE_MAX).map(target).collect())
@@ -141,25 +163,24 @@ impl Proxy {
     /// Returns the cache keys to purge for a URL: the URL's own key, the keys of entries that the node generated from
     /// it (such as rewritten index pages), and the key of its digest, if the cache or the repository's metadata has
     /// that digest.
-    pub(super) async fn purge_target_for_url(&self, url: &Url) -> Result<PurgeTarget, Fault> {
+    async fn keys_to_purge(&self, url: &Url) -> Result<BTreeSet<KeyHash>, Fault> {
         let derived = GeneratedCacheEntryKind::possible_kinds_for_url(url)
             .iter()
             .filter_map(|entry| entry.cache_url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
-        let url = self.0.repos.resolve(url).key;
+        let url = self.repos.resolve(url).key;
         let needed = self
-            .0
             .snapshots
             .requirements
             .requirement(&url, &classify_url(&url), None, RequestDirectives::default())
             .await;
         keys.extend([url.key_hash(), needed.expected.cache_lookup_key(&url)]);
         keys.extend(needed.listed.current.and_then(|current| current.digest.content_cache_key()));
-        keys.extend(self.0.snapshots.verifier.current_signature_cache_key(&url));
-        if let Some(entry) = self.0.store.lookup(url.key_hash()).await? {
+        keys.extend(self.snapshots.verifier.current_signature_cache_key(&url));
+        if let Some(entry) = self.store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_cache_key));
         }
-        Ok(PurgeTarget::Keys(BoundedVec::truncated(keys.into_iter().map(|key| Key(key.0)))))
+        Ok(keys)
     }
 }
 

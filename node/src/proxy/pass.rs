@@ -1,26 +1,26 @@
 //! Forwards uncached requests like an ordinary proxy, preserving the method, end-to-end headers, body and status.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::header::{ALLOW, HeaderName, MAX_FORWARDS, RANGE, VIA};
+use http::header::{ALLOW, HeaderName, MAX_FORWARDS, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::privacy::has_credentials;
-use super::response::{CACHE_STATUS, set_content_length};
-use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent};
+use super::{ClientRequest, ProxyResponse, RemainingBodySegments, Responder, ResponseContent};
 use crate::family::classify_url;
 use crate::fault::Fault;
-use crate::fetch::{BufferedResponse, DownloadReader};
+use crate::fetch::{DownloadReader, DownloadStarter, FetchComponents, FetchPlanner, MirrorClient, NodeHandles};
+use crate::repository::KnownRepositories;
 use crate::rules::copies::Requirement;
-use crate::rules::hops::append_via;
+use crate::rules::hops::NodeHeaderIdentity;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::resume::ContentRange;
 use crate::snapshots::ServedMetadata;
 use crate::telemetry::Outcome;
-use crate::upstream::{Request, RequestBody, Timeouts, UpstreamResponse};
+use crate::upstream::{Request, RequestBody, Timeouts, UpstreamClient, UpstreamComponents, UpstreamResponse};
 
 /// Timeout for the headers of a pass-through response and for stalls in its body, similar to that of other proxies.
 const PASS_THROUGH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +43,25 @@ impl UncachedStream {
     }
 }
 
-impl Proxy {
+/// Sends the requests whose responses are not cached.
+pub(crate) struct Forwarder {
+    repos: Arc<KnownRepositories>,
+    hops: Arc<NodeHeaderIdentity>,
+    upstreams: Arc<UpstreamClient>,
+    planner: Arc<FetchPlanner>,
+    starter: Arc<DownloadStarter>,
+    mirror_client: Arc<MirrorClient>,
+    responder: Arc<Responder>,
+}
+
+impl Forwarder {
+    pub(super) fn new(node: &NodeHandles, fetch: &FetchComponents, responder: Arc<Responder>) -> Arc<Self> {
+        let NodeHandles { repos, hops, .. } = node.clone();
+        let UpstreamComponents { client: upstreams, .. } = node.upstream.clone();
+        let FetchComponents { planner, starter, mirror_client, .. } = fetch.clone();
+        Arc::new(Self { repos, hops, upstreams, planner, starter, mirror_client, responder })
+    }
+
     pub(super) async fn pass_through(
         &self,
         client_request: ClientRequest,
@@ -61,8 +79,8 @@ impl Proxy {
         {
             headers.insert(MAX_FORWARDS, remaining.saturating_sub(1).into());
         }
-        self.0.hops.add_via_and_cdn_loop(&mut headers);
-        let is_build_file = self.0.repos.is_build_file(&client_request.key);
+        self.hops.add_via_and_cdn_loop(&mut headers);
+        let is_build_file = self.repos.is_build_file(&client_request.key);
         let is_download = is_build_file || classify_url(&client_request.key).class.is_repository_content();
         let head = if is_download { Timeouts::LONGEST.head } else { PASS_THROUGH_TIMEOUT };
         let timeouts = Timeouts { head, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
@@ -75,13 +93,13 @@ impl Proxy {
             is_repeated_after_error,
             ..Request::new(client_request.method, client_request.url, headers, requester)
         };
-        Ok(self.pass_through_response(self.0.upstreams.send(request).await?))
+        Ok(self.responder.pass_through_response(self.upstreams.send(request).await?))
     }
 
     /// Like [`Self::fetch_for_client_uncached`], for content of which no repository metadata lists a checksum.
     pub(crate) async fn forward_without_caching(&self, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
         let expected = classify_url(&request.url).expected_content();
-        let needed = self.0.planner.requirement_for(&request.url, expected, RequestDirectives::default());
+        let needed = self.planner.requirement_for(&request.url, expected, RequestDirectives::default());
         self.fetch_for_client_uncached(request, &needed).await
     }
 
@@ -95,9 +113,9 @@ impl Proxy {
         async move {
             let is_condition = |name: &HeaderName| name.as_str().starts_with("if-") || *name == RANGE;
             let conditions = request.headers.iter().filter(|(name, _)| is_condition(name));
-            let mut fetch = self.fetch_for(request, needed);
+            let mut fetch = request.to_fetch(&self.planner, needed);
             fetch.headers.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
-            let response = self.0.mirror_client.fetch_for_single_client(&fetch, &request.method).await?;
+            let response = self.mirror_client.fetch_for_single_client(&fetch, &request.method).await?;
             self.uncached_repository_response(request, needed, response)
         }
         .boxed()
@@ -116,9 +134,9 @@ impl Proxy {
         response: UpstreamResponse,
     ) -> Result<ProxyResponse, Fault> {
         let status = response.status;
-        self.record_served_metadata(request, status, ServedMetadata::PassedThrough);
+        self.responder.record_served_metadata(request, status, ServedMetadata::PassedThrough);
         if request.method != Method::GET || !status.is_success() || needed.expected.digest().is_none() {
-            return Ok(self.pass_through_response(response));
+            return Ok(self.responder.pass_through_response(response));
         }
         let is_whole_range = || {
             request.headers.get(RANGE).is_some_and(|range| range == "bytes=0-")
@@ -129,7 +147,7 @@ impl Proxy {
             StatusCode::PARTIAL_CONTENT if is_whole_range() => {}
             // Only the client can verify a part of the file, together with the parts that it already has.
             StatusCode::PARTIAL_CONTENT if request.headers.contains_key(RANGE) => {
-                return Ok(self.pass_through_response(response));
+                return Ok(self.responder.pass_through_response(response));
             }
             _ => {
                 return Err(Fault::malformed_response(
@@ -141,51 +159,10 @@ impl Proxy {
         let headers = response.headers.clone();
         let from = response.via.to_string();
         let length = response.body.length();
-        let reader = Box::new(self.0.starter.stream_response_uncached(&self.fetch_for(request, needed), response)?);
+        let reader =
+            Box::new(self.starter.stream_response_uncached(&request.to_fetch(&self.planner, needed), response)?);
         let content = ResponseContent::Streamed(UncachedStream(reader), RemainingBodySegments::whole(length));
-        Ok(self.build_forwarded_response(status, headers, from, content))
-    }
-
-    pub(crate) fn pass_through_response(&self, response: UpstreamResponse) -> ProxyResponse {
-        self.build_forwarded_response(
-            response.status,
-            response.headers,
-            response.via.to_string(),
-            ResponseContent::PassedThrough(Box::new(response.body)),
-        )
-    }
-
-    fn build_forwarded_response(
-        &self,
-        status: StatusCode,
-        mut headers: HeaderMap,
-        from: String,
-        content: ResponseContent,
-    ) -> ProxyResponse {
-        // apt avoids the broken `If-Range` of Varnish before 6.4, but recognises Varnish only in a line of its own.
-        headers.append(VIA, self.0.hops.via.clone());
-        headers.append(CACHE_STATUS, self.0.hops.cache_status(Outcome::Pass));
-        ProxyResponse { status, headers, content, outcome: Outcome::Pass, from: Some(from) }
-    }
-
-    pub(crate) fn forward_buffered_response(
-        &self,
-        request: &ClientRequest,
-        response: &BufferedResponse,
-    ) -> ProxyResponse {
-        let mut headers: HeaderMap = response.headers.clone();
-        append_via(&mut headers, &self.0.hops.via);
-        headers.append(CACHE_STATUS, self.0.hops.cache_status(Outcome::Miss));
-        set_content_length(&mut headers, Some(response.body.len() as u64));
-        let body = if request.method == Method::HEAD { Bytes::new() } else { response.body.clone() };
-        let from = Some(response.via.clone());
-        ProxyResponse {
-            status: response.status,
-            headers,
-            content: ResponseContent::Text(body),
-            outcome: Outcome::Miss,
-            from,
-        }
+        Ok(self.responder.build_forwarded_response(status, headers, from, content))
     }
 }
 

@@ -2,9 +2,6 @@
 
 use http::HeaderMap;
 
-use super::{Proxy, ProxyResponse};
-use crate::content::Url;
-use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::rules::carries_credentials;
 
@@ -24,23 +21,6 @@ pub fn name_failed_private_request<'a>(target: &'a str, fault: &Fault) -> &'a st
 pub fn without_path(target: &str) -> &str {
     let host_start = target.find("://").map_or(0, |at| at + "://".len());
     target[host_start..].find('/').map_or(target, |at| &target[..=host_start + at])
-}
-
-impl Proxy {
-    /// Like [`Self::error_response`], for a request that may be private.
-    pub(crate) fn error_response_for_any_request(
-        &self,
-        fault: &Fault,
-        url: &Url,
-        has_credentials: bool,
-    ) -> ProxyResponse {
-        if !has_credentials && classify_url(url).class.is_repository_content() {
-            return self.error_response(fault, url);
-        }
-        let subject = name_failed_private_request(url.as_str(), fault);
-        self.0.telemetry.count_and_record_failure(self.0.clock.now(), subject, fault);
-        ProxyResponse::from_fault(fault, url.as_str(), &self.0.name)
-    }
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use crate::os::clock::CachedDateHeader;
 use crate::rules::copies::Permit;
 use crate::rules::hops::append_via;
 use crate::rules::version::has_several_etags;
-use crate::store::{Blob, CacheEntry, CachedResponseHead};
+use crate::store::{Blob, CacheEntry, CachedResponseHead, Store};
 use crate::telemetry::Outcome;
 use crate::upstream::UpstreamBody;
 
@@ -82,9 +82,17 @@ impl ResponseContent {
 }
 
 /// A stored object that is being sent.
+#[derive(Clone)]
 pub struct StoredContent {
     pub entry: Arc<CacheEntry>,
     pub blob: Arc<Blob>,
+}
+
+impl StoredContent {
+    /// Returns `None` if the object cannot be read, which counts as a miss.
+    pub(super) async fn open(store: &Store, entry: Arc<CacheEntry>) -> Option<Self> {
+        Some(Self { blob: store.open_blob(&entry).await.ok()?, entry })
+    }
 }
 
 impl ProxyResponse {

@@ -10,18 +10,26 @@ use imirror_protocol::Key;
 use imirror_protocol::message::{KEYS_PER_PURGE_MAX, PurgeTarget};
 use imirror_protocol::wire::BoundedVec;
 
-use super::{ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
+use super::pass::Forwarder;
+use super::responder::outcome_of_download;
+use super::{ClientRequest, ProxyResponse, Responder, StoredContent};
+use crate::cluster::site::Site;
+use crate::config::NonRepositoryContentPolicy;
 use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
 use crate::fault::Fault;
-use crate::fetch::{CachingPolicy, Download, FetchRequest, Rfc9111FetchState, Rfc9111Outcome, SharedOutcome};
+use crate::fetch::{
+    ActiveDownloads, CachingPolicy, Download, FetchComponents, FetchPlanner, FetchRequest, NodeHandles, Purger,
+    Rfc9111FetchState, Rfc9111Fetcher, Rfc9111Outcome, SharedOutcome, StoredCopies,
+};
+use crate::os::clock::Clock;
 use crate::os::tasks;
-use crate::repository::ResolvedUrl;
+use crate::repository::{KnownRepositories, ResolvedUrl};
 use crate::rules::build_files::all_cache_urls;
 use crate::rules::cache_control::Directives;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{self, CacheDecision, FetchPurpose, FileVersion, RevalidationFailure, StoredResponse, Variants};
-use crate::store::{Blob, CacheEntry};
+use crate::store::{CacheEntry, Store};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 
@@ -29,9 +37,48 @@ use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 /// fetched another variant. After that, the request bypasses the cache.
 const CACHE_LOOKUP_ATTEMPTS_MAX: usize = 3;
 
-type OpenedCacheEntry = Option<(Arc<CacheEntry>, Arc<Blob>)>;
+/// Serves the content that belongs to no repository, and invalidates what an upload has replaced.
+pub(super) struct OtherContent {
+    store: Store,
+    site: Site,
+    repos: Arc<KnownRepositories>,
+    downloads: ActiveDownloads,
+    clock: Clock,
+    planner: Arc<FetchPlanner>,
+    copies: Arc<StoredCopies>,
+    purger: Arc<Purger>,
+    rfc9111: Arc<Rfc9111Fetcher>,
+    responder: Arc<Responder>,
+    forwarder: Arc<Forwarder>,
+    /// Whether the configuration enables this cache.
+    pub(super) is_cached: bool,
+}
 
-impl Proxy {
+impl OtherContent {
+    pub(super) fn new(
+        node: &NodeHandles,
+        fetch: &FetchComponents,
+        responder: Arc<Responder>,
+        forwarder: Arc<Forwarder>,
+    ) -> Arc<Self> {
+        let NodeHandles { store, site, repos, downloads, clock, .. } = node.clone();
+        let FetchComponents { planner, copies, purger, rfc9111, .. } = fetch.clone();
+        Arc::new(Self {
+            is_cached: node.options.freshness.other == NonRepositoryContentPolicy::Rfc9111,
+            store,
+            site,
+            repos,
+            downloads,
+            clock,
+            planner,
+            copies,
+            purger,
+            rfc9111,
+            responder,
+            forwarder,
+        })
+    }
+
     pub(super) async fn serve_non_repository_content(
         &self,
         request: ClientRequest,
@@ -44,21 +91,21 @@ impl Proxy {
         let mut fetch = self.non_repository_fetch_for(&request);
         for _ in 0..CACHE_LOOKUP_ATTEMPTS_MAX {
             let (cached, download) = self.look_up_non_repository_content(&mut fetch).await;
-            let usable = cached.clone().filter(|(entry, _)| may_share_response_with(&request, &entry.head.headers));
+            let usable = cached.clone().filter(|it| may_share_response_with(&request, &it.entry.head.headers));
             let decide = |stored: Option<StoredResponse<'_>>| {
-                rules::decide_cached_response_use(&request.headers, stored, self.0.clock.now())
+                rules::decide_cached_response_use(&request.headers, stored, self.clock.now())
             };
             let running = download
                 .as_ref()
                 .filter(|download| may_share_response_with(&request, &download.object_metadata().head.headers))
                 .map(|download| (download, decide(Some(as_arriving_response(download)))));
-            match (decide(usable.as_ref().map(|(entry, _)| as_stored_response(entry))), usable, running) {
-                (CacheDecision::Serve(permit), Some((entry, blob)), _) => {
-                    return Ok(self.respond_from_cache(&request, StoredContent { entry, blob }, permit, Outcome::Hit));
+            match (decide(usable.as_ref().map(|it| as_stored_response(&it.entry))), usable, running) {
+                (CacheDecision::Serve(permit), Some(stored), _) => {
+                    return Ok(self.responder.respond_from_cache(&request, stored, permit, Outcome::Hit));
                 }
                 // A running download is newer than the cached response.
                 (_, _, Some((download, CacheDecision::Serve(permit)))) => {
-                    match self.respond_from_running_download(
+                    match self.responder.respond_from_running_download(
                         &request,
                         &fetch.needed.expected,
                         download,
@@ -69,34 +116,29 @@ impl Proxy {
                         None => break,
                     }
                 }
-                (CacheDecision::ServeAndValidate(permit), Some((entry, blob)), _) => {
-                    if !fetch.sources.is_empty() && !self.0.downloads.is_downloading(&fetch.key) {
-                        let fetcher = self.0.rfc9111.clone();
+                (CacheDecision::ServeAndValidate(permit), Some(stored), _) => {
+                    if !fetch.sources.is_empty() && !self.downloads.is_downloading(&fetch.key) {
+                        let fetcher = self.rfc9111.clone();
                         tasks::spawn("revalidate in the background", async move {
                             fetcher.fetch_non_repository_content(&fetch).await
                         });
                     }
-                    return Ok(self.respond_from_cache(
-                        &request,
-                        StoredContent { entry, blob },
-                        permit,
-                        Outcome::Stale,
-                    ));
+                    return Ok(self.responder.respond_from_cache(&request, stored, permit, Outcome::Stale));
                 }
                 (CacheDecision::NotCached, ..) => return Ok(ProxyResponse::only_if_cached_miss(&request)),
                 _ => {}
             }
             if request.method == Method::HEAD {
-                let response = self.pass_through(request, None).await?;
+                let response = self.forwarder.pass_through(request, None).await?;
                 let total = response.headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok());
                 let upstream_version = FileVersion { headers: &response.headers, total, digest: None };
                 // A HEAD response that contradicts the cached response invalidates the cached response (RFC 9111,
                 // section 4.3.5).
-                if let Some((entry, _)) = cached
+                if let Some(StoredContent { entry, .. }) = cached
                     && response.status == StatusCode::OK
                     && entry.version_identifiers().definitely_differs_from(upstream_version, true)
                 {
-                    let _ = self.0.store.remove(entry.key).await;
+                    let _ = self.store.remove(entry.key).await;
                 }
                 return Ok(response);
             }
@@ -113,18 +155,18 @@ impl Proxy {
                 return Ok(response);
             }
         }
-        self.pass_through(request, None).await
+        self.forwarder.pass_through(request, None).await
     }
 
     /// Returns the cached entry for an unconditional request for `url`, and whether it could be reused.
     pub(super) async fn rfc9111_cache_decision(&self, url: &Url) -> (Option<Arc<CacheEntry>>, CacheDecision) {
         let resolved = ResolvedUrl { key: url.clone(), sources: Vec::new() };
-        let mut fetch = self.0.planner.new_fetch(resolved, classify_url(url).expected_content(), FetchPurpose::Node);
-        let entry = self.look_up_non_repository_content(&mut fetch).await.0.map(|(entry, _)| entry);
+        let mut fetch = self.planner.new_fetch(resolved, classify_url(url).expected_content(), FetchPurpose::Node);
+        let entry = self.look_up_non_repository_content(&mut fetch).await.0.map(|it| it.entry);
         let decision = rules::decide_cached_response_use(
             &fetch.headers,
             entry.as_deref().map(as_stored_response),
-            self.0.clock.now(),
+            self.clock.now(),
         );
         (entry, decision)
     }
@@ -134,22 +176,22 @@ impl Proxy {
     async fn look_up_non_repository_content(
         &self,
         fetch: &mut FetchRequest,
-    ) -> (OpenedCacheEntry, Option<Arc<Download>>) {
+    ) -> (Option<StoredContent>, Option<Arc<Download>>) {
         fetch.key = fetch.url.key_hash();
-        let mut download = self.0.downloads.join_or_wait_for_commit(&fetch.key).await;
-        let mut entry = self.0.store.lookup(fetch.key).await.unwrap_or_default();
+        let mut download = self.downloads.join_or_wait_for_commit(&fetch.key).await;
+        let mut entry = self.store.lookup(fetch.key).await.unwrap_or_default();
         if let Some(variants) = entry.as_ref().and_then(|entry| Variants::from_cached_head(&entry.head)) {
             fetch.key = variants.variant_key(&fetch.url, &fetch.headers);
-            download = self.0.downloads.join_or_wait_for_commit(&fetch.key).await;
-            entry = self.0.store.lookup(fetch.key).await.unwrap_or_default();
+            download = self.downloads.join_or_wait_for_commit(&fetch.key).await;
+            entry = self.store.lookup(fetch.key).await.unwrap_or_default();
         }
         let confirmed_at = entry.as_ref().map(|entry| entry.revalidated_at());
         fetch.caching = CachingPolicy::Rfc9111(Rfc9111FetchState { confirmed_at, ..Rfc9111FetchState::default() });
         let cached = match entry {
-            Some(entry) => self.0.store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
+            Some(entry) => StoredContent::open(&self.store, entry).await,
             None => None,
         };
-        fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
+        fetch.cached = cached.as_ref().map(|it| it.entry.clone());
         (cached, download)
     }
 
@@ -159,39 +201,38 @@ impl Proxy {
         &self,
         request: &ClientRequest,
         fetch: &mut FetchRequest,
-        cached: OpenedCacheEntry,
+        cached: Option<StoredContent>,
     ) -> Result<Option<ProxyResponse>, Fault> {
         let client_headers = match &fetch.caching {
             CachingPolicy::Rfc9111(state) => state.client_headers.clone(),
             CachingPolicy::Repository { .. } => Arc::default(),
         };
-        let SharedOutcome { outcome, has_joined } = Box::pin(self.0.rfc9111.fetch_non_repository_content(fetch)).await;
+        let SharedOutcome { outcome, has_joined } = Box::pin(self.rfc9111.fetch_non_repository_content(fetch)).await;
         let failure = match &outcome {
             Rfc9111Outcome::Unshared(_, status) => Some(RevalidationFailure::Status(*status)),
             Rfc9111Outcome::Failed(fault) if fault.is_upstream_unreachable() => Some(RevalidationFailure::Unreachable),
             _ => None,
         };
-        if let (Some(failure), Some((entry, blob))) = (failure, &cached)
-            && may_share_response_with(request, &entry.head.headers)
-            && let Some(permit) =
-                rules::permit_after_error(&request.headers, as_stored_response(entry), failure, self.0.clock.now())
+        if let (Some(failure), Some(stored)) = (failure, &cached)
+            && may_share_response_with(request, &stored.entry.head.headers)
+            && let Some(permit) = rules::permit_after_error(
+                &request.headers,
+                as_stored_response(&stored.entry),
+                failure,
+                self.clock.now(),
+            )
         {
-            return Ok(Some(self.respond_from_cache(
-                request,
-                StoredContent { entry: entry.clone(), blob: blob.clone() },
-                permit,
-                Outcome::Stale,
-            )));
+            return Ok(Some(self.responder.respond_from_cache(request, stored.clone(), permit, Outcome::Stale)));
         }
         let response = match outcome {
             Rfc9111Outcome::StartAgain => return Ok(None),
             Rfc9111Outcome::Failed(fault) => return Err(fault),
-            Rfc9111Outcome::Bypass => return self.pass_through(request.clone(), None).await.map(Some),
+            Rfc9111Outcome::Bypass => return self.forwarder.pass_through(request.clone(), None).await.map(Some),
             Rfc9111Outcome::Revalidated => {
                 // Look the cache entry up again, because revalidation has updated its headers.
-                let Some((entry, blob)) = self.look_up_non_repository_content(fetch).await.0 else { return Ok(None) };
-                let Some(permit) = as_stored_response(&entry).permit_after_fetch() else { return Ok(None) };
-                self.respond_from_cache(request, StoredContent { entry, blob }, permit, Outcome::RefreshUnmodified)
+                let Some(stored) = self.look_up_non_repository_content(fetch).await.0 else { return Ok(None) };
+                let Some(permit) = as_stored_response(&stored.entry).permit_after_fetch() else { return Ok(None) };
+                self.responder.respond_from_cache(request, stored, permit, Outcome::RefreshUnmodified)
             }
             Rfc9111Outcome::Downloading(download) => {
                 if has_joined {
@@ -205,8 +246,13 @@ impl Proxy {
                 }
                 let Some(permit) = as_arriving_response(&download).permit_after_fetch() else { return Ok(None) };
                 let outcome = outcome_of_download(&download, has_joined, cached.is_some());
-                let response =
-                    self.respond_from_running_download(request, &fetch.needed.expected, &download, permit, outcome);
+                let response = self.responder.respond_from_running_download(
+                    request,
+                    &fetch.needed.expected,
+                    &download,
+                    permit,
+                    outcome,
+                );
                 let Some(response) = response else { return Ok(None) };
                 response
             }
@@ -217,8 +263,8 @@ impl Proxy {
                     [IF_MATCH, IF_UNMODIFIED_SINCE].iter().any(|name| request.headers.contains_key(name));
                 let response = if has_joined || has_preconditions { None } else { response.lock().take() };
                 return Ok(Some(match response {
-                    Some(response) => self.pass_through_response(*response),
-                    None => self.pass_through(request.clone(), None).await?,
+                    Some(response) => self.responder.pass_through_response(*response),
+                    None => self.forwarder.pass_through(request.clone(), None).await?,
                 }));
             }
         };
@@ -236,14 +282,14 @@ impl Proxy {
         let method = request.method.clone();
         let url = request.url.clone();
         let key = request.key.clone();
-        let response = self.pass_through(request, body).await?;
+        let response = self.forwarder.pass_through(request, body).await?;
         let mut invalidated =
             rules::invalidated_urls(&method, &url, response.status, &response.headers, resolve_reference);
         if !invalidated.is_empty() {
             invalidated.push(key);
         }
 
-        let repos = &self.0.repos;
+        let repos = &self.repos;
         let mut purged = Vec::new();
         for url in invalidated.iter().map(cache_key_url) {
             let key = repos.resolve(&url).key;
@@ -252,13 +298,13 @@ impl Proxy {
             } else if repos.is_build_file(&key) {
                 // The site remembers few purges, and most of these requests are audits or new snapshots.
                 for entry in all_cache_urls(&key) {
-                    let is_on_peer = self.0.site.is_available_from_peers(&entry.key_hash());
-                    if is_on_peer || self.0.copies.lookup_after_commit(&entry).await.is_some() {
+                    let is_on_peer = self.site.is_available_from_peers(&entry.key_hash());
+                    if is_on_peer || self.copies.lookup_after_commit(&entry).await.is_some() {
                         purged.push(entry);
                     }
                 }
             } else {
-                self.0.rfc9111.invalidate_url_variants(&url).await;
+                self.rfc9111.invalidate_url_variants(&url).await;
             }
         }
 
@@ -267,7 +313,7 @@ impl Proxy {
         // correct. Only the URL is purged, because other servers may have the same digest.
         let keys: BTreeSet<_> = purged.iter().map(|url| Key(url.key_hash().0)).collect();
         for keys in Vec::from_iter(keys).chunks(KEYS_PER_PURGE_MAX) {
-            self.0.purger.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(keys.to_vec()))).await;
+            self.purger.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(keys.to_vec()))).await;
         }
         Ok(response)
     }
@@ -282,12 +328,12 @@ impl Proxy {
         let resolved = ResolvedUrl { key: request.key.clone(), sources };
         let expected = classify_url(&request.key).expected_content();
         let directives = RequestDirectives::from_headers(&request.headers);
-        let needed = self.0.planner.requirement_for(&request.key, expected, directives);
+        let needed = self.planner.requirement_for(&request.key, expected, directives);
         FetchRequest {
             caching: CachingPolicy::Rfc9111(Rfc9111FetchState::default()),
             headers: shared.unwrap_or(headers),
             requester: request.requester.clone(),
-            ..self.0.planner.new_fetch_for(resolved, needed, FetchPurpose::Client)
+            ..self.planner.new_fetch_for(resolved, needed, FetchPurpose::Client)
         }
     }
 }
@@ -325,17 +371,17 @@ mod tests {
     async fn entry_revalidated_since_lookup_is_not_fetched_again() {
         let lab = ProxyWithUpstream::new().await;
         lab.put_upstream_file("/page", 1);
-        let proxy = &lab.proxy;
+        let other = &lab.proxy.other;
         let request = lab.client_request("/page", HeaderMap::new());
-        assert_eq!(proxy.serve_non_repository_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
-        proxy.0.downloads.wait_for_running_downloads().await;
-        let mut fetch = proxy.non_repository_fetch_for(&request);
-        let (cached, _) = proxy.look_up_non_repository_content(&mut fetch).await;
+        assert_eq!(other.serve_non_repository_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
+        other.downloads.wait_for_running_downloads().await;
+        let mut fetch = other.non_repository_fetch_for(&request);
+        let (cached, _) = other.look_up_non_repository_content(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
-        proxy.0.store.mark_revalidated(&cached.as_ref().unwrap().0);
+        other.store.mark_revalidated(&cached.as_ref().unwrap().entry);
         assert!(matches!(
-            proxy.0.rfc9111.fetch_non_repository_content(&fetch).await,
+            other.rfc9111.fetch_non_repository_content(&fetch).await,
             SharedOutcome { outcome: Rfc9111Outcome::StartAgain, has_joined: false }
         ));
     }

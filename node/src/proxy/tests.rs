@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use http::header::{HeaderName, LAST_MODIFIED};
+use http::HeaderMap;
+use http::header::{HeaderName, IF_MODIFIED_SINCE, LAST_MODIFIED, RANGE};
 use parking_lot::Mutex;
 use sha2::Digest as _;
 use tempfile::TempDir;
@@ -10,11 +11,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::content::Url;
 use crate::family::cache_key_url;
 use crate::fetch::UpdateDelayReason;
 use crate::fetch::tests::handles_caching_in;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
+use crate::telemetry::Outcome;
+use crate::upstream::Requester;
 
 const RELEASE_PATH: &str = "/d/dists/s/InRelease";
 const PACKAGES_PATH: &str = "/d/dists/s/main/binary-amd64/Packages";
@@ -24,6 +28,8 @@ const BODY_THAT_TRIGGERS_503: &str = "busy";
 /// A node and its only upstream server. `files` maps each path to its modification day and its body.
 pub(super) struct ProxyWithUpstream {
     pub(super) proxy: Proxy,
+    node: NodeHandles,
+    snapshots: RepositorySnapshots,
     pub(super) clock: Clock,
     files: Arc<Mutex<BTreeMap<String, (u8, String)>>>,
     host: String,
@@ -36,7 +42,8 @@ impl ProxyWithUpstream {
         let clock = Clock::manual(Timestamp(1_800_000_000_000));
         let node = handles_caching_in(&dir, &clock);
         let fetch = FetchComponents::new(&node);
-        let proxy = Proxy::new(&node, &fetch, RepositorySnapshots::new(&node, &fetch, None));
+        let snapshots = RepositorySnapshots::new(&node, &fetch, None);
+        let proxy = Proxy::new(&node, &fetch, snapshots.clone());
         let files = Arc::<Mutex<BTreeMap<String, (u8, String)>>>::default();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = server.local_addr().unwrap().to_string();
@@ -63,7 +70,7 @@ impl ProxyWithUpstream {
                 let _ = stream.write_all(format!("HTTP/1.1 {response}").as_bytes()).await;
             }
         });
-        Self { proxy, clock, files, host, _dir: dir }
+        Self { proxy, node, snapshots, clock, files, host, _dir: dir }
     }
 
     pub(super) fn put_upstream_file(&self, path: &str, day: u8) {
@@ -113,22 +120,16 @@ impl ProxyWithUpstream {
     async fn modification_day_served(&self, path: &str) -> Option<u8> {
         let request = self.client_request(path, HeaderMap::new());
         let url = request.url.clone();
-        let mut parsed = self.proxy.0.generations.subscribe_to_parsed_metadata();
+        let mut parsed = self.node.generations.subscribe_to_parsed_metadata();
         let response = self.proxy.handle(request, None).await;
-        let expected = self
-            .proxy
-            .0
-            .snapshots
-            .requirements
-            .requirement(&url, &classify_url(&url), None, Default::default())
-            .await
-            .expected;
-        if let Some(download) = self.proxy.0.downloads.find_joinable(&expected.cache_lookup_key(&url)) {
+        let expected =
+            self.snapshots.requirements.requirement(&url, &classify_url(&url), None, Default::default()).await.expected;
+        if let Some(download) = self.node.downloads.find_joinable(&expected.cache_lookup_key(&url)) {
             download.wait_for_completion().await;
         }
         while path == RELEASE_PATH
             && response.outcome == Outcome::Miss
-            && !self.proxy.0.generations.has_top_level_metadata(&url)
+            && !self.node.generations.has_top_level_metadata(&url)
         {
             parsed.changed().await.unwrap();
         }
@@ -230,14 +231,14 @@ async fn prepared_response_is_dropped_once_its_file_has_left_the_cache() {
             lab.proxy.handle(ClientRequest { line, ..lab.client_request(path, HeaderMap::new()) }, None).await;
         }
     }
-    assert_eq!(lab.proxy.0.fast_path.entries.len(), 2);
+    assert_eq!(lab.proxy.fast_path().entries.len(), 2);
 
     let url = lab.client_request(&paths[1], HeaderMap::new()).key;
     let key = classify_url(&url).expected_content().cache_lookup_key(&url);
-    assert!(lab.proxy.0.store.remove(key).await.unwrap());
+    assert!(lab.node.store.remove(key).await.unwrap());
     lab.proxy.fast_path().drop_unusable();
 
     let remaining: Vec<_> =
-        lab.proxy.0.fast_path.entries.iter().map(|(_, entry)| entry.url.path().to_owned()).collect();
+        lab.proxy.fast_path().entries.iter().map(|(_, entry)| entry.url.path().to_owned()).collect();
     assert_eq!(remaining, paths[..1]);
 }

@@ -26,7 +26,7 @@ use crate::fetch::{
 use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::proxy::privacy::has_credentials;
-use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, StoredContent};
+use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, ProxyResponse, Responder, StoredContent};
 use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
 use crate::rules::FetchPurpose;
 use crate::rules::copies::Requirement;
@@ -53,7 +53,7 @@ const SERVE_PAGE_ATTEMPTS_MAX: usize = 3;
 
 /// Serves, rewrites and caches the index pages.
 pub struct PythonIndexPages {
-    proxy: Proxy,
+    responder: Arc<Responder>,
     store: Store,
     upstreams: Arc<UpstreamClient>,
     repos: Arc<KnownRepositories>,
@@ -66,9 +66,9 @@ pub struct PythonIndexPages {
 }
 
 impl PythonIndexPages {
-    pub fn new(node: &NodeHandles, fetch: &FetchComponents, proxy: Proxy) -> Arc<Self> {
+    pub(crate) fn new(node: &NodeHandles, fetch: &FetchComponents, responder: Arc<Responder>) -> Arc<Self> {
         Arc::new(Self {
-            proxy,
+            responder,
             store: node.store.clone(),
             upstreams: node.upstream.client.clone(),
             repos: node.repos.clone(),
@@ -84,7 +84,7 @@ impl PythonIndexPages {
     /// Serves a Python package index page as JSON or HTML, whichever the installer (such as pip) accepts.
     pub async fn serve_python_index_page(self: &Arc<Self>, request: &ClientRequest) -> ProxyResponse {
         let mut response = self.serve_page_with_retries(request).await.unwrap_or_else(|fault| {
-            self.proxy.error_response_for_any_request(&fault, &request.url, has_credentials(&request.headers))
+            self.responder.error_response_for_any_request(&fault, &request.url, has_credentials(&request.headers))
         });
         if response.status.is_success() {
             set_html_content_type(&request.headers, &mut response.headers);
@@ -96,7 +96,7 @@ impl PythonIndexPages {
     }
 
     async fn serve_page_with_retries(self: &Arc<Self>, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
-        self.proxy.check_for_forwarding_loop(&request.headers)?;
+        self.responder.check_for_forwarding_loop(&request.headers)?;
         for _ in 0..SERVE_PAGE_ATTEMPTS_MAX {
             match self.try_serve_page(request).await {
                 Ok(Some(response)) => return Ok(response),
@@ -131,7 +131,7 @@ impl PythonIndexPages {
         let headers: HeaderMap = personal.map(|(name, value)| (name.clone(), value.clone())).collect();
         if !headers.is_empty() {
             let response = self.request_page_from_upstream(&fetch, accept, headers).await?;
-            return Ok(Some(self.proxy.forward_buffered_response(
+            return Ok(Some(self.responder.forward_buffered_response(
                 request,
                 &self.read_page_and_rewrite_links(response, &request.url, true).await?,
             )));
@@ -147,7 +147,7 @@ impl PythonIndexPages {
         let upstream = fetch_outcome.upstream_result();
         let (entry, outcome) = match fetch_outcome {
             FetchOutcome::SmallResponse(response) => {
-                return Ok(Some(self.proxy.forward_buffered_response(request, &response)));
+                return Ok(Some(self.responder.forward_buffered_response(request, &response)));
             }
             FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
             FetchOutcome::Replaced(entry) => {
@@ -174,12 +174,12 @@ impl PythonIndexPages {
         // Read the cached page once, so that a damaged file is detected before the response begins. The response is still
         // sent from the cache file, so that slow clients do not each hold a copy in memory.
         let object = StoredContent { entry: entry.clone(), blob };
-        let page = self.proxy.read_cached_object(&object, REWRITTEN_PAGE_BYTES_MAX as u64).await?;
+        let page = self.responder.read_cached_object(&object, REWRITTEN_PAGE_BYTES_MAX as u64).await?;
         if matches!(outcome, Outcome::RefreshUnmodified | Outcome::Stale) {
             let parse = self.record_digests_of_rewritten_page(&request.url, page);
             self.generations.parse_index_page_once(entry.object.0, parse).await?;
         }
-        Ok(self.proxy.respond_after_revalidation(request, &fetch.needed, object, upstream, outcome))
+        Ok(self.responder.respond_after_revalidation(request, &fetch.needed, object, upstream, outcome))
     }
 
     /// Serves a page that a peer has cached, while the index server is down.
@@ -190,8 +190,8 @@ impl PythonIndexPages {
         download: &Arc<Download>,
     ) -> Result<ProxyResponse, Fault> {
         let max = REWRITTEN_PAGE_BYTES_MAX as u64;
-        let mut response = self.proxy.buffered_response(request, needed, download, max).await?;
-        let page = self.proxy.read_whole_body(&mut response.content, max).await?;
+        let mut response = self.responder.buffered_response(request, needed, download, max).await?;
+        let page = self.responder.read_whole_body(&mut response.content, max).await?;
         self.record_digests_of_rewritten_page(&request.url, page).await?;
         Ok(response)
     }

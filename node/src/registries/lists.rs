@@ -12,7 +12,7 @@ use crate::upstream::resolve_reference;
 
 /// Returns one page of a registry's list of tags or referrers.
 pub(super) async fn serve_tag_or_referrer_list(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
-    let mut response = proxy.forward_without_caching(request).await?;
+    let mut response = proxy.forwarder.forward_without_caching(request).await?;
     if let Entry::Occupied(mut links) = response.headers.entry(LINK) {
         for link in links.iter_mut() {
             if let Some(rewritten) = rewrite_link_header(link, &request.url) {

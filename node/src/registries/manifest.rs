@@ -33,7 +33,7 @@ async fn read_and_verify_manifest(
     if response.status != StatusCode::OK {
         return Ok(response);
     }
-    let bytes = proxy.buffer_body(&mut response, RegistryPath::MANIFEST_BYTES_MAX).await?;
+    let bytes = proxy.responder.buffer_body(&mut response, RegistryPath::MANIFEST_BYTES_MAX).await?;
     let got = digest_of(digest.algorithm(), &bytes);
     if got.as_ref() != Some(digest) {
         let host = request.url.host().into();

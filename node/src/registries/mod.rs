@@ -82,7 +82,7 @@ impl RegistryCache {
             (ResourceKind::Blob, _) => Ok(self.proxy.handle(request, None).await),
             (ResourceKind::List, _) => lists::serve_tag_or_referrer_list(&self.proxy, &request).await,
         };
-        let mut response = result.unwrap_or_else(|fault| self.proxy.error_response(&fault, &url));
+        let mut response = result.unwrap_or_else(|fault| self.proxy.responder.error_response(&fault, &url));
         if is_forwardable_status(response.status) {
             response.headers.extend(digest.and_then(|digest| digest_header(&digest)));
             return response;

@@ -40,7 +40,7 @@ pub(super) async fn serve_manifest_by_tag(
             Some(digest) => digest,
             // Some old registries do not send `Docker-Content-Digest`.
             None => {
-                return cache.proxy.forward_without_caching(request).await;
+                return cache.proxy.forwarder.forward_without_caching(request).await;
             }
         },
         Ok(response) if !is_temporary_failure(response.status) => {
@@ -49,7 +49,7 @@ pub(super) async fn serve_manifest_by_tag(
             // the body that this header announces.
             let mut client_response = ProxyResponse {
                 content: ResponseContent::Text(Bytes::new()),
-                ..cache.proxy.pass_through_response(response)
+                ..cache.proxy.responder.pass_through_response(response)
             };
             client_response.headers.remove(CONTENT_LENGTH);
             return Ok(client_response);
@@ -156,6 +156,7 @@ impl LastKnownTagManifest {
         let download = cache.peers.fetch_only_from_peers(&fetch).await?;
         cache
             .proxy
+            .responder
             .buffered_response(request, &fetch.needed, &download, RegistryPath::MANIFEST_BYTES_MAX)
             .await
             .ok()?;

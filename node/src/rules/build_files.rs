@@ -4,6 +4,8 @@
 //! One URL can have several cache entries: one for each [`Form`], and a [`RecordedStatus`]. Their URLs end with a query
 //! parameter of the node's own, so they are stored and shared like any other file.
 
+use std::time::Duration;
+
 use http::header::{ACCEPT, ACCEPT_ENCODING};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use percent_encoding::percent_decode_str;
@@ -11,6 +13,10 @@ use percent_encoding::percent_decode_str;
 use super::access::Secret;
 use crate::content::Url;
 use crate::family::{ContentClass, Family, UrlClassification, belongs_to_one_version, classify_url, has_maven_layout};
+
+/// How long upstream may be silent before a client gets a recorded status or a peer's headers. Gradle gives up after 30
+/// seconds.
+pub const SILENCE_LIMIT: Duration = Duration::from_secs(10);
 
 const OWN_PARAMETER: &str = "imirror-entry=";
 

@@ -37,7 +37,7 @@ impl FileSearch {
 
     async fn look_up_spelling(&self, url: &Url, audience: Audience) -> UrlLookupResult {
         let resolved = self.repos.resolve(url);
-        let (classified, mut entry, mut next_action) = self.proxy.explain_cache_decision(&resolved.key).await;
+        let (classified, mut entry, mut next_action) = self.proxy.operator.explain_cache_decision(&resolved.key).await;
         let caches_other_content = self.freshness.other == NonRepositoryContentPolicy::Rfc9111;
         if audience == Audience::Visitor && caches_other_content && !classified.class.is_repository_content() {
             // The state of other content would reveal what people browse.

@@ -241,7 +241,7 @@ async fn refetch_and_read_range(
         return (BodySource::Done, Err(fault));
     }
     tracing::warn!(url = %stored.entry.url, %fault, "a cached file is corrupt or unreadable; downloading it again");
-    match proxy.refetch_damaged_object(&stored.entry).await {
+    match proxy.damaged.refetch_damaged_object(&stored.entry).await {
         Ok(reader) => read_from_download(Box::new(reader), range).await,
         Err(fault) => (BodySource::Done, Err(fault)),
     }

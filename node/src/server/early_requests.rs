@@ -288,7 +288,7 @@ impl ClientService {
         let mut response = self.confirmed_or_redirect(request, url, Some(run), attempt).await;
         if response.status == StatusCode::OK && is_unread(&response) {
             // After an error, the response is still unread, and `set_aside` drops it.
-            let _ = self.proxy.buffer_body(&mut response, BUFFERED_BYTES_MAX).await;
+            let _ = self.proxy.responder.buffer_body(&mut response, BUFFERED_BYTES_MAX).await;
         } else if response.status == StatusCode::NOT_MODIFIED {
             response.content = ResponseContent::Empty;
         }

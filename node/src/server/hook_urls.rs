@@ -278,7 +278,7 @@ impl ClientService {
             return Err(fault);
         }
 
-        let Some(mut response) = Box::pin(self.proxy.serve_latest_kept_copy(candidates, since)).await else {
+        let Some(mut response) = Box::pin(self.proxy.content.serve_latest_kept_copy(candidates, since)).await else {
             let text = "Not Found\n\nThe site has no usable copy of this file from any of the listed mirrors.\n";
             return Ok(ProxyResponse::text(StatusCode::NOT_FOUND, text, Outcome::Miss));
         };

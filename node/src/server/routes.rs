@@ -437,7 +437,7 @@ impl ClientService {
         path: &str,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
-        if let Some(resolved) = self.proxy.resolve_path_outside_repository(client.connection, path) {
+        if let Some(resolved) = self.snapshots.refreshes.resolve_path_outside_repository(client.connection, path) {
             return self.serve_through_cache(request, NamedFile::in_named_repository(resolved), recorder).await;
         }
         let url = url_for_unqualified_host(path).ok_or_else(|| unknown_path_error(path))?;
@@ -484,7 +484,7 @@ impl ClientService {
             return Ok(into_proxy_response(method_not_allowed("GET, HEAD, POST", text)));
         }
         if let Some(stated) = &stated_repomd
-            && let Some(response) = Box::pin(self.proxy.confirm_by_metalink(&client_request, stated)).await
+            && let Some(response) = Box::pin(self.proxy.content.confirm_by_metalink(&client_request, stated)).await
         {
             return Ok(response);
         }
@@ -516,7 +516,7 @@ impl ClientService {
     ) -> Result<ProxyResponse, Fault> {
         let access = AccessRequest::for_server(Some(client), Route::Tunnel, host, port, Content::Other);
         let admitted = self.routes.admit(access)?;
-        self.proxy.check_for_forwarding_loop(request.headers())?;
+        self.proxy.responder.check_for_forwarding_loop(request.headers())?;
         let Some(client_slot) = self.client_quota.try_acquire(client) else {
             return Ok(self.tunnel_limit_response(format!(
                 "this client has reached its limit of {CONNECTIONS_PER_CLIENT_MAX} connections and CONNECT tunnels. \

@@ -15,8 +15,9 @@ use crate::family::ContentClass;
 use crate::fetch::{ActiveDownloads, Download, FetchComponents, NodeHandles, StoredCopies};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
-use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, root};
+use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
 use crate::rules::packages::RequestDirectives;
+use crate::rules::quirks::urls_in_parent_dirs;
 use crate::store::{CacheEntry, Store};
 
 /// A client's request, as far as the preparation of its metadata needs to know it.
@@ -164,13 +165,19 @@ impl ClientRefreshes {
         self.generations.checksums_by_path_suffix(url, |top_level| self.table.of_address(client, top_level).is_some())
     }
 
-    /// Returns the name of the most recently requested configured repository whose top-level metadata this client has.
-    pub(crate) fn repository_used_by_client(&self, client: ClientConnection) -> Option<String> {
+    /// Resolves a `path` outside the configured repository that the client has most recently used. `path` must start with
+    /// a slash.
+    pub(crate) fn resolve_path_outside_repository(&self, client: ClientConnection, path: &str) -> Option<ResolvedUrl> {
         let views = self.generations.repository_views().into_iter();
         let used = views.filter(|view| self.table.of_address(client, &view.url).is_some());
         let repositories = used
             .filter_map(|used| Some((used.requested_at, self.repos.configured_name_for_url(&used.url)?.to_owned())));
-        repositories.max().map(|(_, name)| name)
+        let (_, name) = repositories.max()?;
+
+        // Some clients request such a package with `..` in the path, and others normalise it. Both must get the same key.
+        let key = self.repos.resolve_path(&name, &format!("/..{path}")).ok()?.key;
+        let sources: Vec<_> = self.repos.mirrors(&name).iter().flat_map(|it| urls_in_parent_dirs(it, path)).collect();
+        (!sources.is_empty()).then_some(ResolvedUrl { key, sources })
     }
 
     /// Returns whether the top-level metadata with the key `top_level` is current enough for a package request.

@@ -129,7 +129,7 @@ impl IcpResponder {
         let is_cacheable =
             classify_url(&key).class.is_repository_content() || self.other == NonRepositoryContentPolicy::Rfc9111;
         let is_cached = async {
-            tokio::time::timeout(CACHE_LOOKUP_TIMEOUT, self.proxy.can_serve_without_upstream(&key))
+            tokio::time::timeout(CACHE_LOOKUP_TIMEOUT, self.proxy.operator.can_serve_without_upstream(&key))
                 .await
                 .unwrap_or(false)
         };

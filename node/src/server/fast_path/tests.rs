@@ -94,7 +94,7 @@ impl TestNode {
         let service = Arc::new(ClientService {
             logins: Arc::new(logins),
             registries: RegistryCache::new(&node, &fetch, proxy.clone()),
-            python_pages: PythonIndexPages::new(&node, &fetch, proxy.clone()),
+            python_pages: PythonIndexPages::new(&node, &fetch, proxy.responder.clone()),
             proxy,
             snapshots,
             store: node.store.clone(),

@@ -104,7 +104,7 @@ impl CentralProxyFrontEnd {
         // Metadata counts although it needs a revalidation, because clients need it during an outage.
         service.store.lookup(key.key_hash()).await.is_ok_and(|entry| entry.is_some())
             || service.site.is_available_from_peers(&key.key_hash())
-            || service.proxy.can_serve_without_upstream(&key).await
+            || service.proxy.operator.can_serve_without_upstream(&key).await
     }
 
     /// Serves connections until `stop` is set and the responses in progress have finished.

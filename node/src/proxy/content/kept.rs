@@ -13,9 +13,10 @@ use http::header::LAST_MODIFIED;
 use imirror_protocol::download::timeouts;
 use tokio::time::timeout;
 
-use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
+use super::RepositoryContent;
 use crate::content::Url;
 use crate::family::{ContentClass, classify_url};
+use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent};
 use crate::repository::signature::MetadataSignature;
 use crate::repository::{ResolvedUrl, root};
 use crate::rules::packages::RequestDirectives;
@@ -23,7 +24,7 @@ use crate::rules::version::date_header;
 use crate::store::CacheEntry;
 use crate::telemetry::Outcome;
 
-impl Proxy {
+impl RepositoryContent {
     /// Serves the best of `candidates`, which request the same file from different mirrors. Among equals, that is the
     /// first. Returns `None` if the site has no copy. With `since`, top-level metadata is served only if it is known to
     /// have at least that Unix time.
@@ -58,7 +59,7 @@ impl Proxy {
         }
         let directives = RequestDirectives::ONLY_IF_CACHED;
         let needed =
-            self.0.snapshots.requirements.requirement(&request.key, &classification, request.client, directives).await;
+            self.snapshots.requirements.requirement(&request.key, &classification, request.client, directives).await;
         let mut response = self.serve_with_fallbacks(request, &needed).await.ok()?;
         if classification.class == ContentClass::MutableMetadata {
             response.outcome = Outcome::Stale;
@@ -70,7 +71,7 @@ impl Proxy {
     /// is cached first, because the publisher's date is inside the file.
     async fn date_of_kept_metadata(&self, request: &ClientRequest) -> Option<SystemTime> {
         let top_level = self.top_level_metadata_of(&request.key)?;
-        let ResolvedUrl { key, sources } = self.0.repos.resolve(&top_level);
+        let ResolvedUrl { key, sources } = self.repos.resolve(&top_level);
         let head = ClientRequest { method: Method::HEAD, key, sources, client: None, ..request.as_unconditional_get() };
         let response = self.serve_kept_copy(&head).await?;
 
@@ -87,9 +88,9 @@ impl Proxy {
     }
 
     async fn publication_time(&self, top_level: &Url, entry: &Arc<CacheEntry>) -> Option<u64> {
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         if !generations.has_top_level_metadata(top_level) {
-            self.0.copies.parse_metadata_if_new(top_level, entry).await;
+            self.copies.parse_metadata_if_new(top_level, entry).await;
         }
         generations.publication_time(top_level, &entry.object.0)
     }
@@ -98,7 +99,7 @@ impl Proxy {
         if root::locate_top_level_metadata(file).is_some() {
             return Some(file.clone());
         }
-        let listing = || self.0.generations.top_level_url_for_file(file);
+        let listing = || self.generations.top_level_url_for_file(file);
         MetadataSignature::metadata_url_for_signature(file).or_else(listing)
     }
 }

@@ -2,22 +2,22 @@
 
 use http::header::{IF_MODIFIED_SINCE, IF_NONE_MATCH, LAST_MODIFIED};
 
-use super::{ClientRequest, Proxy, StoredContent};
+use super::CopyFinder;
+use crate::proxy::{ClientRequest, StoredContent};
 use crate::repository::root;
 use crate::rules::version::date_header;
 
-impl Proxy {
+impl CopyFinder {
     /// Opens the earlier version of the requested top-level metadata if the current version lacks its indexes. Returns
     /// `None` for a client that may have a newer version, which must not be rolled back.
     pub(super) async fn open_fallback_metadata(&self, request: &ClientRequest) -> Option<StoredContent> {
         if !root::has_separate_package_indexes(&request.key) || request.headers.contains_key(IF_NONE_MATCH) {
             return None;
         }
-        let entry = Box::pin(self.0.snapshots.fallback.fallback_for_outage(&request.key)).await?;
+        let entry = Box::pin(self.snapshots.fallback.fallback_for_outage(&request.key)).await?;
         if date_header(&request.headers, IF_MODIFIED_SINCE) > date_header(&entry.head.headers, LAST_MODIFIED) {
             return None;
         }
-        let blob = self.0.store.open_blob(&entry).await.ok()?;
-        Some(StoredContent { entry, blob })
+        StoredContent::open(&self.store, entry).await
     }
 }

@@ -5,19 +5,20 @@
 //! not select the content for a URL, abort a shared download or remove a file that was cached earlier. It only decides
 //! whether a new download stays in the cache, and only if the client that started the download has read the page.
 
-use super::{ClientRequest, Proxy};
+use super::CopyFinder;
 use crate::fetch::FetchOutcome;
 use crate::os::tasks;
+use crate::proxy::ClientRequest;
 
-impl Proxy {
+impl CopyFinder {
     /// Checks the download that `request` has started against the index page that the client has read, in the
     /// background. If their digests differ, the file is removed from the cache, so that the installer's next attempt
     /// downloads it again.
     pub(super) fn check_download_against_page(&self, request: &ClientRequest, outcome: &FetchOutcome) {
         let (FetchOutcome::Downloading(download), Some(client)) = (outcome, request.client) else { return };
-        let generations = &self.0.generations;
+        let generations = &self.generations;
         let Some(claimed) = generations.digest_claimed_to_client(&request.key, client.address()) else { return };
-        let store = self.0.store.clone();
+        let store = self.store.clone();
         let download = download.clone();
         tasks::spawn("check a package against its index page", async move {
             let Some(entry) = download.wait_until_stored().await else { return };

@@ -4,29 +4,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::Method;
-use http::header::{
-    ACCEPT_RANGES, CONTENT_LENGTH, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
-};
+use http::header::{ACCEPT_RANGES, CONTENT_LENGTH};
 
-use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, StoredContent};
+use super::Responder;
 use crate::fault::{Cause, Fault};
 use crate::fetch::Download;
+use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent, StoredContent};
 use crate::rules::copies::{Requirement, UpstreamResult, after_revalidation};
 use crate::telemetry::Outcome;
 
-impl ClientRequest {
-    /// Returns this request as a GET without ranges and conditions.
-    pub(crate) fn as_unconditional_get(&self) -> Self {
-        let mut whole = Self { method: Method::GET, line: None, ..self.clone() };
-        for name in [RANGE, IF_RANGE, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE] {
-            whole.headers.remove(name);
-        }
-        whole
-    }
-}
-
-impl Proxy {
+impl Responder {
     /// Reads all of `content`, whichever ranges were selected, and returns its chunks without copying them.
     ///
     /// # Errors
@@ -77,7 +64,7 @@ impl Proxy {
         while at < blob.len() {
             let chunk = blob.read_bytes(at..blob.len()).await;
             if let Err(fault) = &chunk {
-                self.0.store.remove_if_damaged(entry, fault).await;
+                self.store.remove_if_damaged(entry, fault).await;
             }
             let chunk = chunk?;
             at += chunk.len() as u64;

@@ -7,27 +7,16 @@
 use std::sync::Arc;
 
 use http::header::VIA;
-use quick_cache::sync::Cache;
 
-use super::{ClientRequest, ObjectRequestCounter, Proxy, ProxyResponse, StoredContent};
+use super::{ObjectRequestCounter, RepositoryContent};
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ContentClass, DigestOrigin, ExpectedChecksum, ExpectedContent, VersionSelector};
 use crate::fetch::facts_of_entry;
+use crate::proxy::{ClientRequest, ProxyResponse, StoredContent};
 use crate::rules::copies::{Permit, Requirement, judge};
 use crate::rules::packages::RequestDirectives;
-use crate::store::{CacheEntry, ObjectId};
+use crate::store::CacheEntry;
 use crate::telemetry::Outcome;
-
-const COMPUTED_DIGESTS_MAX: usize = 16 * 1024;
-
-/// The digests of objects whose entries have none. A digest in an entry would change how other requests judge the copy.
-pub(super) struct ComputedDigests(Cache<ObjectId, Digest>);
-
-impl Default for ComputedDigests {
-    fn default() -> Self {
-        Self(Cache::new(COMPUTED_DIGESTS_MAX))
-    }
-}
 
 /// The newest version of the `repomd.xml` at `url`, according to the metalink that the client has just downloaded.
 #[derive(Clone)]
@@ -36,7 +25,7 @@ pub(crate) struct StatedRepomd {
     pub(crate) digest: Digest,
 }
 
-impl Proxy {
+impl RepositoryContent {
     /// Returns `None` unless the site has a copy with the digest `stated`.
     pub(super) async fn serve_by_stated_digest(
         &self,
@@ -47,10 +36,10 @@ impl Proxy {
         let content_key = stated.content_cache_key()?;
 
         // If the node's metadata lists the same digest, this is the request of any client with that metadata.
-        if let Some(listed) = self.0.generations.current_checksum(url).filter(|it| it.digest == *stated) {
+        if let Some(listed) = self.generations.current_checksum(url).filter(|it| it.digest == *stated) {
             let needed = self.requirement_of_checksum(url, ContentClass::Package, listed, DigestOrigin::Metadata);
-            let is_in_site = self.0.site.is_available_from_peers(&content_key)
-                || self.0.copies.find_cached_entry(url, &needed.expected).await.is_some();
+            let is_in_site = self.site.is_available_from_peers(&content_key)
+                || self.copies.find_cached_entry(url, &needed.expected).await.is_some();
             return if is_in_site { self.serve_and_count(request, &needed).await.ok() } else { None };
         }
 
@@ -61,7 +50,7 @@ impl Proxy {
             {
                 // Any name can be combined with a cached digest, so only the URL's own copy shows that the package exists.
                 if key == content_key {
-                    self.0.site.count_client_request(&ObjectRequestCounter::new(&key, None));
+                    self.site.count_client_request(&ObjectRequestCounter::new(&key, None));
                     return Some(response);
                 }
                 return self.count_request(request, &needed, key, async { Ok(response) }).await.ok();
@@ -84,11 +73,11 @@ impl Proxy {
         let client = request.client?;
         let needed = self.requirement_of_claim(&stated.url, ContentClass::MutableMetadata, &stated.digest);
         let (entry, permit) = self.find_claimed_copy(stated.url.key_hash(), &needed).await?;
-        if !self.0.snapshots.verifier.passes_signature_check(&stated.url, &entry).await {
+        if !self.snapshots.verifier.passes_signature_check(&stated.url, &entry).await {
             return None;
         }
 
-        self.0.snapshots.refreshes.record_revalidation_for(client, &stated.url).await;
+        self.snapshots.refreshes.record_revalidation_for(client, &stated.url).await;
         if request.key == stated.url { self.serve_claimed_copy(request, entry, permit).await } else { None }
     }
 
@@ -105,18 +94,18 @@ impl Proxy {
         origin: DigestOrigin,
     ) -> Requirement {
         let expected = ExpectedContent { class, selector: VersionSelector::Exact(checksum, origin) };
-        self.0.planner.requirement_for(url, expected, RequestDirectives::default())
+        self.planner.requirement_for(url, expected, RequestDirectives::default())
     }
 
     /// Returns the entry with this `key` if it has the digest in `needed`. Changes no entry.
     async fn find_claimed_copy(&self, key: KeyHash, needed: &Requirement) -> Option<(Arc<CacheEntry>, Permit)> {
-        let entry = self.0.store.lookup(key).await.unwrap_or_default()?;
+        let entry = self.store.lookup(key).await.unwrap_or_default()?;
         let algorithm = needed.expected.digest()?.algorithm();
         let digest = match entry.digest.clone().filter(|digest| digest.algorithm() == algorithm) {
             Some(digest) => digest,
             None => {
-                let computation = self.0.store.digest_of(&entry, algorithm);
-                self.0.computed_digests.0.get_or_insert_async(&entry.object, computation).await.ok()?
+                let computation = self.store.digest_of(&entry, algorithm);
+                self.computed_digests.get_or_insert_async(&entry.object, computation).await.ok()?
             }
         };
 
@@ -132,8 +121,8 @@ impl Proxy {
         entry: Arc<CacheEntry>,
         permit: Permit,
     ) -> Option<ProxyResponse> {
-        let blob = self.0.store.open_blob(&entry).await.ok()?;
+        let stored = StoredContent::open(&self.store, entry).await?;
         tracing::debug!(url = %request.url, "serving a copy with the digest that the client has stated");
-        Some(self.respond_from_cache(request, StoredContent { entry, blob }, permit, Outcome::Hit))
+        Some(self.responder.respond_from_cache(request, stored, permit, Outcome::Hit))
     }
 }

@@ -7,14 +7,15 @@ use std::sync::Arc;
 
 use http::header::RANGE;
 
-use super::{ClientRequest, Proxy, ProxyResponse};
+use super::CopyFinder;
 use crate::fault::Fault;
 use crate::fetch::Download;
+use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::rules::copies::{Permit, Requirement};
 use crate::rules::ranges::partial_length;
 use crate::telemetry::Outcome;
 
-impl Proxy {
+impl CopyFinder {
     /// Returns `None` if this client must not get the download's unverified bytes.
     pub(super) async fn serve_download(
         &self,
@@ -24,7 +25,8 @@ impl Proxy {
         permit: Permit,
         outcome: Outcome,
     ) -> Option<Result<ProxyResponse, Fault>> {
-        let respond = || self.respond_from_running_download(request, &needed.expected, download, permit, outcome);
+        let respond =
+            || self.responder.respond_from_running_download(request, &needed.expected, download, permit, outcome);
         if let Some(response) = respond() {
             return Some(Ok(response));
         }
@@ -53,6 +55,6 @@ impl Proxy {
         // The mirrors before the one that has responded may lack the file.
         let mut request = request.clone();
         request.sources.sort_by_key(|source| Some(source) != download.first_mirror());
-        self.fetch_for_client_uncached(&request, needed).await
+        self.forwarder.fetch_for_client_uncached(&request, needed).await
     }
 }

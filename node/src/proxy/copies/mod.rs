@@ -1,88 +1,95 @@
 //! Finds the copy that a request for repository content gets: the stored file, a running download, or the result of a
-//! fetch. These are the last three of the five stages that `proxy/mod.rs` lists.
+//! fetch. These are the last two of the five stages that `proxy/mod.rs` lists.
 //!
 //! `rules/copies.rs` decides whether a copy may be served. This module chooses where to look, and has conditions of its
-//! own: when to join a download, to check for damage, to ignore a range, and to replace an error with a fallback.
+//! own: when to join a download, and to replace an error with a fallback.
 
-use std::borrow::Cow;
+mod by_path;
+mod head;
+mod outage;
+mod page_claims;
+mod unfinished;
+
 use std::sync::Arc;
 
-use http::header::{IF_RANGE, RANGE, USER_AGENT};
+use http::header::RANGE;
 use http::{Method, StatusCode};
-use imirror_protocol::download::timeouts;
-use tokio::time::timeout;
 
-use super::{ClientConnection, ClientRequest, Proxy, ProxyResponse, StoredContent, outcome_of_download};
-use crate::family::{ContentClass, DigestOrigin, classify_url, package_manager_for_user_agent, signed_package};
+use super::pass::Forwarder;
+use super::responder::outcome_of_download;
+use super::{ClientConnection, ClientRequest, FastPathCache, ProxyResponse, Responder, StoredContent};
+use crate::family::{ContentClass, classify_url};
 use crate::fault::Fault;
-use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, SharedOutcome, UsableCopy, facts_of_entry};
-use crate::repository::root;
+use crate::fetch::{
+    ActiveDownloads, CachingPolicy, ConcurrentVersions, DelayedUpdates, Download, FetchComponents, FetchOutcome,
+    FetchPlanner, FetchRequest, MirrorClient, NodeHandles, PeerFetcher, SharedOutcome, StoredCopies, UsableCopy,
+    facts_of_entry,
+};
+use crate::os::clock::Clock;
+use crate::repository::MetadataGenerations;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
-use crate::rules::packages::RequestDirectives;
-use crate::snapshots::SignatureOutcome;
-use crate::store::CacheEntry;
-use crate::telemetry::Outcome;
+use crate::snapshots::{RepositorySnapshots, SignatureOutcome};
+use crate::store::Store;
+use crate::telemetry::{Outcome, Telemetry};
+use crate::upstream::{HostHealth, UpstreamComponents};
 
-impl Proxy {
-    /// Serves the content that the request needs. If upstream fails or lacks the file, falls back to a substitute
-    /// signature, or to a copy of the package's most likely build.
-    pub(super) async fn serve_with_fallbacks(
-        &self,
-        request: &ClientRequest,
-        needed: &Requirement,
-    ) -> Result<ProxyResponse, Fault> {
-        let request = &*self.without_resuming_wrong_bytes(request, needed);
-        let needed = &*self.considering_damage(request, needed).await;
-        if let Some(response) = self.serve_signature(request, needed).await {
-            return response;
-        }
-        let is_package_signature = signed_package(&request.key).is_some();
-        let result = if is_package_signature && !needed.directives.only_if_cached {
-            Box::pin(self.fetch_signature_or_substitute(request, needed)).await
-        } else {
-            self.look_up_and_serve(request, needed).await
-        };
-        let status = status_of(&result);
-        if status == StatusCode::NOT_MODIFIED {
-            self.0.snapshots.refreshes.wait_for_arriving_top_level(&request.key).await;
-        }
-        if matches!(status.as_u16(), 404 | 410 | 429 | 500..)
-            && let Some(response) = self.serve_most_likely_build(request, needed).await
-        {
-            return Ok(response);
-        }
-        result
+/// Finds or fetches a copy, and prepares the responses for the fast path.
+pub(super) struct CopyFinder {
+    store: Store,
+    generations: Arc<MetadataGenerations>,
+    downloads: ActiveDownloads,
+    delayed_updates: Arc<DelayedUpdates>,
+    telemetry: Arc<Telemetry>,
+    clock: Clock,
+    host_health: Arc<HostHealth>,
+    planner: Arc<FetchPlanner>,
+    copies: Arc<StoredCopies>,
+    concurrent_versions: Arc<ConcurrentVersions>,
+    peers: Arc<PeerFetcher>,
+    mirror_client: Arc<MirrorClient>,
+    snapshots: RepositorySnapshots,
+    responder: Arc<Responder>,
+    forwarder: Arc<Forwarder>,
+    pub(super) fast_path: FastPathCache,
+}
+
+impl CopyFinder {
+    pub(super) fn new(
+        node: &NodeHandles,
+        fetch: &FetchComponents,
+        snapshots: RepositorySnapshots,
+        responder: Arc<Responder>,
+        forwarder: Arc<Forwarder>,
+    ) -> Arc<Self> {
+        let NodeHandles { store, generations, downloads, delayed_updates, telemetry, clock, .. } = node.clone();
+        let UpstreamComponents { host_health, .. } = node.upstream.clone();
+        let FetchComponents { planner, copies, concurrent_versions, peers, mirror_client, .. } = fetch.clone();
+        Arc::new(Self {
+            fast_path: FastPathCache::new(node, snapshots.refreshes.clone()),
+            store,
+            generations,
+            downloads,
+            delayed_updates,
+            telemetry,
+            clock,
+            host_health,
+            planner,
+            copies,
+            concurrent_versions,
+            peers,
+            mirror_client,
+            snapshots,
+            responder,
+            forwarder,
+        })
     }
 
-    /// Returns `needed`, or else a requirement for a new download if the cached copy may be damaged.
-    async fn considering_damage<'a>(&self, request: &ClientRequest, needed: &'a Requirement) -> Cow<'a, Requirement> {
-        let is_whole_download = request.method == Method::GET && !request.headers.contains_key(RANGE);
-        if !is_whole_download || needed.is_verifiable() || needed.directives.only_if_cached {
-            return Cow::Borrowed(needed);
-        }
-        let Some(client) = request.client else { return Cow::Borrowed(needed) };
-        let agent = request.headers.get(USER_AGENT);
-        let is_package_manager = agent.is_some_and(|agent| package_manager_for_user_agent(agent.as_bytes()).is_some());
-        let needs_body_of = |entry: &CacheEntry| request.needs_body_of(entry);
-        if self
-            .0
-            .snapshots
-            .rechecks
-            .is_recheck_due(&request.key, needed, client, is_package_manager, needs_body_of)
-            .await
-        {
-            Cow::Owned(needed.clone().requiring_new_download())
-        } else {
-            Cow::Borrowed(needed)
-        }
-    }
-
-    /// Like [`Self::fetch_for`], but bypasses the validators, the peers and any parent cache if damage is suspected.
+    /// Like [`ClientRequest::to_fetch`], but bypasses the validators, the peers and any parent cache if damage is suspected.
     fn fetch_past_damaged_copies(&self, request: &ClientRequest, needed: &Requirement) -> FetchRequest {
-        let fetch = self.fetch_for(request, needed);
+        let fetch = request.to_fetch(&self.planner, needed);
         // During an outage, a peer's copy is better than none.
-        let is_up = |source| self.0.host_health.known_outage_error(source).is_none();
+        let is_up = |source| self.host_health.known_outage_error(source).is_none();
         if needed.suspects_damage && request.method == Method::GET && request.sources.iter().any(is_up) {
             fetch.ignoring_validators()
         } else {
@@ -90,97 +97,37 @@ impl Proxy {
         }
     }
 
-    /// Serves a package's signature from the requested mirror, or else the site's substitute for it.
-    async fn fetch_signature_or_substitute(
+    pub(super) async fn serve_most_likely_build(
         &self,
         request: &ClientRequest,
         needed: &Requirement,
-    ) -> Result<ProxyResponse, Fault> {
-        let if_mirror_is_silent = async {
-            request.requester.wait_until_late(timeouts::DEADLINE).await;
-            self.serve_substitute_signature(request).await
-        };
-        let result = tokio::select! {
-            result = self.look_up_and_serve(request, needed) => result,
-            Some(response) = if_mirror_is_silent => return Ok(response),
-        };
-        match status_of(&result).as_u16() {
-            200 => self.0.snapshots.substitutes.keep_signature_as_substitute(&request.key, request.client),
-            403 | 404 | 410 => {
-                if let Some(substitute) = self.serve_substitute_signature(request).await
-                    && !self.mirror_has_signed_package(request, needed).await
-                {
-                    return Ok(substitute);
-                }
-            }
-            429 | 500.. => return self.serve_substitute_signature(request).await.map_or(result, Ok),
-            _ => {}
-        }
-        result
-    }
-
-    /// Returns whether the mirror that lacks the requested signature has its package, which is therefore unsigned there.
-    async fn mirror_has_signed_package(&self, request: &ClientRequest, needed: &Requirement) -> bool {
-        let mut fetch = self.fetch_for(request, needed);
-        fetch.sources = request.sources.iter().filter_map(signed_package).collect();
-        let response =
-            timeout(timeouts::DEADLINE, self.0.mirror_client.fetch_for_single_client(&fetch, &Method::HEAD)).await;
-        matches!(response, Ok(Ok(response)) if response.status == StatusCode::OK)
-    }
-
-    async fn serve_substitute_signature(&self, request: &ClientRequest) -> Option<ProxyResponse> {
-        let key = self.0.snapshots.substitutes.find_substitute_signature(&request.key, request.client).await?;
-        let directives = RequestDirectives { only_if_cached: true, ..RequestDirectives::default() };
-        let needed = self.0.planner.requirement_for(&key, classify_url(&key).expected_content(), directives);
-        let request = ClientRequest { sources: vec![key.clone()], key, line: None, ..request.clone() };
-        self.look_up_and_serve(&request, &needed).await.ok().filter(|response| response.status.is_success())
-    }
-
-    /// Returns `request` without its range if the client's part may be damaged. Only a client that sends `If-Range` accepts
-    /// the whole file instead.
-    fn without_resuming_wrong_bytes<'a>(
-        &self,
-        request: &'a ClientRequest,
-        needed: &Requirement,
-    ) -> Cow<'a, ClientRequest> {
-        let has_failed = |digest| self.0.checksum_mismatches.has_digest_failed(digest);
-        let was_aborted = needed.expected.digest_origin() == Some(DigestOrigin::Metadata)
-            && needed.expected.digest().is_some_and(has_failed);
-        // apt keeps such a file if its signature is invalid, and would take every 416 for a confirmation.
-        let is_verified_by_signature = || {
-            root::has_separate_package_indexes(&request.key)
-                || MetadataSignature::metadata_url_for_signature(&request.key).is_some()
-        };
-        let mut request = Cow::Borrowed(request);
-        if request.headers.contains_key(IF_RANGE) && (was_aborted || is_verified_by_signature()) {
-            request.to_mut().headers.remove(RANGE);
-        }
-        request
-    }
-
-    async fn serve_most_likely_build(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
+    ) -> Option<ProxyResponse> {
         let response = Box::pin(self.look_up_and_serve(request, &needed.fallback()?)).await.ok()?;
         (response.status != StatusCode::GATEWAY_TIMEOUT).then_some(response)
     }
 
     /// Serves a stored copy or a running download that satisfies the request. Otherwise continues with a fetch.
-    async fn look_up_and_serve(&self, request: &ClientRequest, needed: &Requirement) -> Result<ProxyResponse, Fault> {
+    pub(super) async fn look_up_and_serve(
+        &self,
+        request: &ClientRequest,
+        needed: &Requirement,
+    ) -> Result<ProxyResponse, Fault> {
         if needed.directives.only_if_cached
             && let Some(stored) = self.open_fallback_metadata(request).await
             && let Some(permit) = judge(needed, facts_of_entry(&stored.entry)).permit()
         {
-            return Ok(self.respond_from_cache(request, stored, permit, Outcome::Stale));
+            return Ok(self.responder.respond_from_cache(request, stored, permit, Outcome::Stale));
         }
         let accepts_earlier_confirmation =
             !request.needs_new_confirmation || !needed.is_always_confirmed() || needed.directives.only_if_cached;
         if accepts_earlier_confirmation && let Some(response) = self.serve_open_object(request, needed) {
             return Ok(response);
         }
-        let checked_at = self.0.store.entry_insertion_count();
+        let checked_at = self.store.entry_insertion_count();
         let download = self.running_download(request, needed).await.filter(|_| accepts_earlier_confirmation);
         let cached = match self.open_usable_copy(request, needed).await {
             Some((stored, Some(permit))) if accepts_earlier_confirmation => {
-                return Ok(self.respond_from_cache(request, stored, permit, Outcome::Hit));
+                return Ok(self.responder.respond_from_cache(request, stored, permit, Outcome::Hit));
             }
             copy => copy.map(|(stored, _)| stored),
         };
@@ -193,7 +140,7 @@ impl Proxy {
             return result;
         }
         if needed.directives.only_if_cached {
-            if let Some(download) = self.0.peers.fetch_only_from_peers(&self.fetch_for(request, needed)).await
+            if let Some(download) = self.peers.fetch_only_from_peers(&request.to_fetch(&self.planner, needed)).await
                 && let Some(permit) = judge(needed, download.facts()).permit()
                 && let Some(result) = self.serve_download(request, needed, &download, permit, Outcome::PeerHit).await
             {
@@ -223,22 +170,22 @@ impl Proxy {
         }
         let mut fetch = self.fetch_past_damaged_copies(request, needed);
         let key = fetch.key;
-        let delayed_updates = &self.0.delayed_updates;
+        let delayed_updates = &self.delayed_updates;
         let address = request.client.map(ClientConnection::address);
-        let started_at = self.0.clock.now();
+        let started_at = self.clock.now();
         fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
         if let Some(StoredContent { entry, .. }) = &cached {
             fetch.cached = Some(entry.clone());
             fetch.is_retry =
                 address.is_some_and(|it| delayed_updates.has_affected_client(key, it, entry.revalidated_at()));
-            self.0.telemetry.count_revalidation();
+            self.telemetry.count_revalidation();
         } else if needed.expected.class == ContentClass::Package
-            && self.0.store.lookup(request.key.key_hash()).await.is_ok_and(|refused| refused.is_some())
+            && self.store.lookup(request.key.key_hash()).await.is_ok_and(|refused| refused.is_some())
         {
             // A parent cache probably has the same content as the copy that was refused.
             fetch = fetch.forcing_revalidation();
         }
-        let SharedOutcome { outcome, has_joined } = self.0.snapshots.metadata.fetch(fetch).await;
+        let SharedOutcome { outcome, has_joined } = self.snapshots.metadata.fetch(fetch).await;
         if matches!(outcome, FetchOutcome::UpstreamOlder)
             && let Some(address) = address
         {
@@ -255,25 +202,25 @@ impl Proxy {
     }
 
     /// Serves the signature that matches the client's top-level metadata, if the request is for a detached signature.
-    async fn serve_signature(
+    pub(super) async fn serve_signature(
         &self,
         request: &ClientRequest,
         needed: &Requirement,
     ) -> Option<Result<ProxyResponse, Fault>> {
         let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
         let fetch = self.fetch_past_damaged_copies(request, needed);
-        let signatures = &self.0.snapshots.signatures;
+        let signatures = &self.snapshots.signatures;
         let has_other_supplier =
             request.needs_new_confirmation && signatures.has_other_supplier(&top_level, &fetch).await;
         let found = signatures.find_signature(&top_level, fetch, request.client).await;
         // Another mirror's version has replaced the one that this hook has received.
         if found.is_none() && has_other_supplier {
-            return Some(self.fetch_for_client_uncached(request, needed).await);
+            return Some(self.forwarder.fetch_for_client_uncached(request, needed).await);
         }
         match found? {
             SignatureOutcome::Paired(entry, upstream, outcome) => {
-                let stored = StoredContent { blob: self.0.store.open_blob(&entry).await.ok()?, entry };
-                self.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)
+                let stored = StoredContent::open(&self.store, entry).await?;
+                self.responder.respond_after_revalidation(request, needed, stored, upstream, outcome).map(Ok)
             }
             SignatureOutcome::Fetched(SharedOutcome { outcome, has_joined }) => {
                 Some(self.respond_with_fetch_outcome(request, needed, None, outcome, has_joined).await)
@@ -283,29 +230,41 @@ impl Proxy {
 
     /// Serves a cached file that is already open and needs no revalidation, and prepares the response for the fast path.
     fn serve_open_object(&self, request: &ClientRequest, needed: &Requirement) -> Option<ProxyResponse> {
-        let hot = self.0.store.lookup_open_object(&request.key.key_hash())?;
+        let hot = self.store.lookup_open_object(&request.key.key_hash())?;
         let permit = judge(needed, facts_of_entry(&hot.entry)).permit()?;
-        if self.0.snapshots.verifier.checks_signature_of(&request.key) {
+        if self.snapshots.verifier.checks_signature_of(&request.key) {
             return None;
         }
         let stored = StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() };
-        let response = self.respond_from_cache(request, stored, permit, Outcome::Hit);
+        let response = self.responder.respond_from_cache(request, stored, permit, Outcome::Hit);
         if !needed.is_examined_for_damage(&request.key) {
-            self.0.fast_path.insert(request, needed, &hot, &response);
+            self.fast_path.insert(request, needed, &hot, &response);
         }
         Some(response)
+    }
+
+    /// Briefly waits for a download of the request's digest from another URL, whose file the request can then use.
+    pub(super) async fn wait_for_other_download_of_digest(&self, request: &ClientRequest) {
+        if !self.downloads.is_downloading(&request.key.key_hash())
+            && let Some(digest) = classify_url(&request.key).digest
+            && let Some(other) = self.downloads.find_by_digest(&digest)
+            && let Ok(Some(entry)) =
+                tokio::time::timeout_at(request.requester.deadline(), other.wait_until_stored()).await
+        {
+            self.store.link_url_and_digest(&entry).await;
+        }
     }
 
     /// Returns the running download for the request's digest or URL, if any.
     async fn running_download(&self, request: &ClientRequest, needed: &Requirement) -> Option<Arc<Download>> {
         let key = needed.expected.cache_lookup_key(&request.key);
         let url_key = request.key.key_hash();
-        let download = self.0.downloads.join_or_wait_for_commit(&key).await;
+        let download = self.downloads.join_or_wait_for_commit(&key).await;
         if download.is_some() && needed.expected.digest().is_none() && !needed.directives.only_if_cached {
-            return self.0.concurrent_versions.find_running_download(&self.fetch_for(request, needed));
+            return self.concurrent_versions.find_running_download(&request.to_fetch(&self.planner, needed));
         }
         match download.filter(|download| download.admits(request.as_reader(&needed.expected))) {
-            None if key != url_key => self.0.downloads.join_or_wait_for_commit(&url_key).await,
+            None if key != url_key => self.downloads.join_or_wait_for_commit(&url_key).await,
             download => download,
         }
     }
@@ -317,13 +276,12 @@ impl Proxy {
         request: &ClientRequest,
         needed: &Requirement,
     ) -> Option<(StoredContent, Option<Permit>)> {
-        let entry = self.0.copies.find_cached_and_link_url(&request.key, &needed.expected).await?;
-        let UsableCopy { entry, permit } = self.0.copies.judge_stored(needed, entry).await?;
-        if !self.0.snapshots.verifier.passes_signature_check(&request.key, &entry).await {
+        let entry = self.copies.find_cached_and_link_url(&request.key, &needed.expected).await?;
+        let UsableCopy { entry, permit } = self.copies.judge_stored(needed, entry).await?;
+        if !self.snapshots.verifier.passes_signature_check(&request.key, &entry).await {
             return None;
         }
-        let blob = self.0.store.open_blob(&entry).await.ok()?;
-        Some((StoredContent { entry, blob }, permit))
+        Some((StoredContent::open(&self.store, entry).await?, permit))
     }
 
     /// Builds the response from the outcome of a fetch. `cached` is the copy that the fetch has tried to revalidate.
@@ -351,7 +309,7 @@ impl Proxy {
                 let response = self.open_usable_copy(request, needed).await.and_then(|(stored, _)| {
                     let copy = CopyFacts { is_confirmed_during_request: true, ..facts_of_entry(&stored.entry) };
                     let permit = judge(needed, copy).permit()?;
-                    Some(self.respond_from_cache(request, stored, permit, Outcome::Collapsed))
+                    Some(self.responder.respond_from_cache(request, stored, permit, Outcome::Collapsed))
                 });
                 return self.or_uncached(request, needed, response).await;
             }
@@ -371,7 +329,9 @@ impl Proxy {
                 };
                 return self.or_uncached(request, needed, response).await;
             }
-            FetchOutcome::SmallResponse(response) => return Ok(self.forward_buffered_response(request, &response)),
+            FetchOutcome::SmallResponse(response) => {
+                return Ok(self.responder.forward_buffered_response(request, &response));
+            }
             FetchOutcome::Unshared(response, _) => {
                 // The response can be used only if it has the whole content and this client did not request a range.
                 let is_range_request = request.headers.contains_key(RANGE);
@@ -380,8 +340,8 @@ impl Proxy {
                     .take()
                     .filter(|response| !is_range_request && response.status != StatusCode::PARTIAL_CONTENT);
                 return match response {
-                    Some(response) => self.uncached_repository_response(request, needed, *response),
-                    None => self.fetch_for_client_uncached(request, needed).await,
+                    Some(response) => self.forwarder.uncached_repository_response(request, needed, *response),
+                    None => self.forwarder.fetch_for_client_uncached(request, needed).await,
                 };
             }
             FetchOutcome::Failed(fault) => return Err(fault),
@@ -391,25 +351,13 @@ impl Proxy {
             Some(stored) => Some(stored),
             None => self.open_usable_copy(request, needed).await.map(|(stored, _)| stored),
         };
-        let response =
-            match cached.and_then(|it| self.respond_after_revalidation(request, needed, it, upstream, outcome)) {
-                None if upstream == UpstreamResult::Unconfirmed => self.serve_most_likely_build(request, needed).await,
-                response => response,
-            };
+        let response = match cached
+            .and_then(|it| self.responder.respond_after_revalidation(request, needed, it, upstream, outcome))
+        {
+            None if upstream == UpstreamResult::Unconfirmed => self.serve_most_likely_build(request, needed).await,
+            response => response,
+        };
         self.or_uncached(request, needed, response).await
-    }
-
-    /// Serves a stored copy for which upstream has been contacted, unless the rule refuses it.
-    pub(crate) fn respond_after_revalidation(
-        &self,
-        request: &ClientRequest,
-        needed: &Requirement,
-        stored: StoredContent,
-        upstream: UpstreamResult,
-        outcome: Outcome,
-    ) -> Option<ProxyResponse> {
-        let permit = after_revalidation(needed, facts_of_entry(&stored.entry), upstream)?;
-        Some(self.respond_from_cache(request, stored, permit, outcome))
     }
 
     /// Returns `response`, or else bypasses the cache. Since the fetch, the copy may have been evicted, or its download
@@ -422,11 +370,7 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         match response {
             Some(response) => Ok(response),
-            None => self.fetch_for_client_uncached(request, needed).await,
+            None => self.forwarder.fetch_for_client_uncached(request, needed).await,
         }
     }
-}
-
-fn status_of(result: &Result<ProxyResponse, Fault>) -> StatusCode {
-    result.as_ref().map_or_else(Fault::http_status, |response| response.status)
 }
