@@ -113,6 +113,8 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     }
     let components = Components::assemble(loaded, listen, file_limit).await?;
     let socket = control::bind_control_socket(&components.config.socket)?;
+    // A machine that restarts often would never reach the periodic clean-up.
+    components.purger.drop_unused_repositories().await;
     // Join the site before accepting clients, or the first requests would go upstream for files that peers have.
     join_site(&components);
     let (stop, stopping) = watch::channel(false);

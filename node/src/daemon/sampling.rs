@@ -8,7 +8,6 @@ use tokio::sync::watch;
 
 use super::Components;
 use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
 use crate::web::api;
 use crate::web::backend::NodeQueries;
 
@@ -26,7 +25,7 @@ pub(super) async fn sample_periodically(components: Arc<Components>, mut stoppin
     let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
     let mut index_losses = 0;
     let mut bytes_to_clients = 0;
-    let mut cleaned_up_at = Timestamp::default();
+    let mut cleaned_up_at = components.clock.now();
     for sample_count in 1.. {
         tokio::select! {
             _ = tick.tick() => {}

@@ -102,6 +102,7 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     // Simulate a disk that stalls while the node saves the parsed metadata: opening a FIFO for writing blocks until
     // there is a reader.
     let pipe = node.dir().join("cache/catalogue/roots.log");
+    node.wait_for(|| pipe.exists());
     std::fs::remove_file(&pipe).unwrap();
     run_command(Command::new("mkfifo").arg(&pipe));
     node.get(&other.url(RELEASE_PATH));
