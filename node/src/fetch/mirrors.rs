@@ -107,7 +107,7 @@ impl MirrorFetcher {
                 let request = async {
                     let is_needed = !has_reached_upstream.load(Ordering::Relaxed);
                     Attempt::FallbackNode(if is_needed {
-                        self.zones.fetch_from_fallback_node(fetch).await
+                        Box::pin(self.zones.fetch_from_fallback_node(fetch)).await
                     } else {
                         None
                     })
@@ -135,11 +135,9 @@ impl MirrorFetcher {
                     Attempt::Mirror(mirror, Ok(response)) => {
                         tracing::debug!(%mirror, status = response.response.status.as_u16(), "a mirror has responded");
                         race.record_result(mirror, Some(response.response.status));
-                        if let Some(outcome) = self
-                            .evaluator
-                            .evaluate_mirror_response(fetch, sources, mirror, *response, &mut results)
-                            .await
-                        {
+                        let evaluation =
+                            self.evaluator.evaluate_mirror_response(fetch, sources, mirror, *response, &mut results);
+                        if let Some(outcome) = Box::pin(evaluation).await {
                             return outcome;
                         }
                     }
@@ -163,7 +161,7 @@ impl MirrorFetcher {
                 is_missing.store(results.not_found_count >= limit, Ordering::Relaxed);
                 has_reached_upstream.store(!results.is_upstream_unreachable(), Ordering::Relaxed);
             }
-            self.evaluator.outcome_after_all_mirrors(fetch, sources, results).await
+            Box::pin(self.evaluator.outcome_after_all_mirrors(fetch, sources, results)).await
         }
         .boxed()
     }
@@ -174,7 +172,7 @@ impl MirrorFetcher {
             && fetch.needed.expected.class == ContentClass::Package
             && fetch.is_unlikely_to_change(entry.version_identifiers())
             && cross_server::server_sends_no_validators(&entry.head.headers)
-            && let Some((_, length)) = self.mirror_client.send_head_to_first_mirror(fetch).await
+            && let Some((_, length)) = Box::pin(self.mirror_client.send_head_to_first_mirror(fetch)).await
             && length == entry.size
         {
             self.store.mark_revalidated(entry);

@@ -131,7 +131,7 @@ impl Proxy {
 
     /// Handles a request. Errors are converted into error responses.
     pub fn handle(&self, request: ClientRequest, body: Option<RequestBody>) -> BoxFuture<'_, ProxyResponse> {
-        // The future is boxed because it takes tens of kilobytes, which every caller would copy on its stack.
+        // The future is boxed because it takes several kilobytes, which every caller would copy on its stack.
         let Some(location) = queue_redirect::location_for_dnf(&request) else {
             return Box::pin(self.respond(request, body));
         };
@@ -155,7 +155,8 @@ impl Proxy {
         if is_ostree_client { fail_fast_for_ostree(&self.host_health, &url, handling).await } else { handling.await }
     }
 
-    /// Chooses among the four paths that are listed at the top of this file.
+    /// Chooses among the four paths that are listed at the top of this file. The rarer ones are boxed, because every waiting
+    /// request would otherwise take the memory of the largest.
     async fn route_by_content_class(
         &self,
         request: ClientRequest,
@@ -164,7 +165,7 @@ impl Proxy {
         self.responder.check_for_forwarding_loop(&request.headers)?;
         // A client must not read or replace a cache entry whose key the node has made up.
         if own_label(request.key.as_str()).is_some() {
-            return self.forwarder.pass_through(request, body).await;
+            return Box::pin(self.forwarder.pass_through(request, body)).await;
         }
         let mut classification = classify_url(&request.key);
         if !classification.class.is_repository_content()
@@ -189,7 +190,7 @@ impl Proxy {
             if is_cacheable_request {
                 return Box::pin(self.build_files.serve_build_file(request)).await;
             }
-            return self.other.pass_through_and_invalidate(request, body).await;
+            return Box::pin(self.other.pass_through_and_invalidate(request, body)).await;
         }
         if classification.class.is_repository_content() {
             if is_cacheable_request {
@@ -201,9 +202,9 @@ impl Proxy {
                     .await;
             }
         } else if self.other.is_cached {
-            return self.other.serve_non_repository_content(request, body).await;
+            return Box::pin(self.other.serve_non_repository_content(request, body)).await;
         }
-        self.other.pass_through_and_invalidate(request, body).await
+        Box::pin(self.other.pass_through_and_invalidate(request, body)).await
     }
 }
 

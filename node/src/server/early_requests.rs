@@ -145,13 +145,7 @@ impl<T: Send + 'static> EarlyRequests<T> {
         };
         // The timer that removes the entry stops while the machine sleeps.
         let is_current = now.since(entry.requested_at) < LIFETIME;
-        let response = entry.response.take();
-        // The hook can start pacman twice with the same run ID, and each database then needs a new signature.
-        let is_signature_for_pacman = response.is_some() && entry.early.is_none();
-        if is_signature_for_pacman {
-            entries.remove(&key);
-        }
-        if is_current { response } else { None }
+        entry.response.take().filter(|_| is_current)
     }
 
     /// Sets a response aside again, for the rest of its lifetime.

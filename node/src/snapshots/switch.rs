@@ -84,16 +84,20 @@ impl MetadataSwitch {
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also decides
     /// whether to serve that version.
     pub(super) async fn fetch_file_or_switch_metadata(self: &Arc<Self>, mut fetch: FetchRequest) -> FetchOutcome {
-        let next = match self.source_fetcher.fetch_from_sources(&mut fetch).await {
-            SourceOutcome::Final(outcome) => return outcome,
-            SourceOutcome::NewTopLevel(next) => next,
-        };
+        match self.source_fetcher.fetch_from_sources(&mut fetch).await {
+            SourceOutcome::Final(outcome) => outcome,
+            SourceOutcome::NewTopLevel(next) => Box::pin(self.switch_or_ask_supplier(&fetch, *next)).await,
+        }
+    }
+
+    /// Switches to `next`. If that is older than the cached version, asks the mirror that has supplied the cached one.
+    async fn switch_or_ask_supplier(self: &Arc<Self>, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
         let mut others =
             fetch.supplier_of_cached_version().map_or_else(|| fetch.sources.clone(), |it| vec![it.clone()]);
         others.retain(|other| !matches!(&next.from, MetadataSource::Mirror(mirror) if mirror == other));
         let has_own_mirror_responded =
             matches!(&next.from, MetadataSource::Mirror(mirror) if fetch.sources.first() == Some(mirror));
-        let outcome = self.switch_to_new_metadata(&fetch, *next).await;
+        let outcome = self.switch_to_new_metadata(fetch, next).await;
         if !matches!(outcome, FetchOutcome::UpstreamOlder) || others.is_empty() {
             return outcome;
         }
@@ -106,11 +110,11 @@ impl MetadataSwitch {
         retry.plan = retry.plan.without_peers();
         let result = tokio::select! {
             biased;
-            () = self.wait_until_given_up(&fetch, &supplier), if has_own_mirror_responded => return outcome,
+            () = self.wait_until_given_up(fetch, &supplier), if has_own_mirror_responded => return outcome,
             result = self.source_fetcher.fetch_from_sources(&mut retry) => result,
         };
         match result {
-            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
+            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(fetch, *next).await,
             SourceOutcome::Final(FetchOutcome::Revalidated) => FetchOutcome::Revalidated,
             SourceOutcome::Final(_) => outcome,
         }

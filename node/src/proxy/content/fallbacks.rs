@@ -27,7 +27,9 @@ impl RepositoryContent {
     ) -> Result<ProxyResponse, Fault> {
         let request = &*self.without_resuming_wrong_bytes(request, needed);
         let needed = &*self.considering_damage(request, needed).await;
-        if let Some(response) = self.finder.serve_signature(request, needed).await {
+        if let Some(top_level) = MetadataSignature::metadata_url_for_signature(&request.key)
+            && let Some(response) = Box::pin(self.finder.serve_signature(request, needed, &top_level)).await
+        {
             return response;
         }
         let is_package_signature = signed_package(&request.key).is_some();

@@ -119,7 +119,9 @@ impl RepositoryContent {
                 }
                 self.serve_and_count(request, &current).await
             }
-            ChecksumMismatchDecision::Disputed(current) => self.serve_despite_checksum_mismatch(request, current).await,
+            ChecksumMismatchDecision::Disputed(current) => {
+                Box::pin(self.serve_despite_checksum_mismatch(request, current)).await
+            }
         }
     }
 

@@ -18,6 +18,7 @@ use http::{Method, StatusCode};
 use super::pass::Forwarder;
 use super::responder::outcome_of_download;
 use super::{ClientConnection, ClientRequest, FastPathCache, ProxyResponse, Responder, StoredContent};
+use crate::content::Url;
 use crate::family::{ContentClass, classify_url};
 use crate::fault::Fault;
 use crate::fetch::{
@@ -27,7 +28,6 @@ use crate::fetch::{
 };
 use crate::os::clock::Clock;
 use crate::repository::MetadataGenerations;
-use crate::repository::signature::MetadataSignature;
 use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
 use crate::snapshots::{RepositorySnapshots, SignatureOutcome};
 use crate::store::Store;
@@ -164,7 +164,7 @@ impl CopyFinder {
     ) -> Result<ProxyResponse, Fault> {
         let by_path = if cached.is_none() { self.expected_content_by_path(request, &needed.expected) } else { None };
         if let Some(by_path) = &by_path
-            && let Some(response) = self.serve_if_mirror_has_same_file(request, needed, by_path).await
+            && let Some(response) = Box::pin(self.serve_if_mirror_has_same_file(request, needed, by_path)).await
         {
             return Ok(response);
         }
@@ -201,18 +201,18 @@ impl CopyFinder {
         served
     }
 
-    /// Serves the signature that matches the client's top-level metadata, if the request is for a detached signature.
+    /// Serves the detached signature that matches the client's version of the metadata at `top_level`.
     pub(super) async fn serve_signature(
         &self,
         request: &ClientRequest,
         needed: &Requirement,
+        top_level: &Url,
     ) -> Option<Result<ProxyResponse, Fault>> {
-        let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
         let fetch = self.fetch_past_damaged_copies(request, needed);
         let signatures = &self.snapshots.signatures;
         let has_other_supplier =
-            request.needs_new_confirmation && signatures.has_other_supplier(&top_level, &fetch).await;
-        let found = signatures.find_signature(&top_level, fetch, request.client).await;
+            request.needs_new_confirmation && signatures.has_other_supplier(top_level, &fetch).await;
+        let found = signatures.find_signature(top_level, fetch, request.client).await;
         // Another mirror's version has replaced the one that this hook has received.
         if found.is_none() && has_other_supplier {
             return Some(self.forwarder.fetch_for_client_uncached(request, needed).await);
