@@ -171,11 +171,11 @@ impl ClientService {
                             let reason = format!(
                                 "this client has reached the limit of {CONNECTIONS_PER_CLIENT_MAX} connections"
                             );
-                            return service.reject_connection(stream, reason).await;
+                            return Box::pin(service.reject_connection(stream, reason)).await;
                         };
                         match limiter.acquire_connection_slot(queue_permit).await {
                             Some(_slot) => service.serve_connection(stream, peer, &limiter, stop).await,
-                            None => service.reject_connection(stream, limiter.rejection_reason()).await,
+                            None => Box::pin(service.reject_connection(stream, limiter.rejection_reason())).await,
                         }
                     });
                 }

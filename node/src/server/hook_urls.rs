@@ -5,6 +5,7 @@
 //! is first sought on the node under all mirrors. Only the kept URL serves stale metadata.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{CACHE_CONTROL, LOCATION};
@@ -155,23 +156,35 @@ impl ClientService {
         }
         Ok(match self.admit_client_request(request, file.upstream_url(), file, recorder) {
             Ok((request, _)) => {
-                let needs_new_confirmation = root::locate_top_level_metadata(&url).is_some()
-                    || MetadataSignature::metadata_url_for_signature(&url).is_some();
-                let request = ClientRequest { needs_new_confirmation, ..request };
-                let handling = Box::pin(self.serve_live_metadata(&request, &url, run));
-                let response = if has_timeout && classification.family == Some(Family::Arch) {
-                    let redirect = |_| redirect_to_mirror(&url, "the node has no response within pacman's timeout");
-                    timeout(PACMAN_WAIT_MAX, handling).await.unwrap_or_else(redirect)
-                } else {
-                    handling.await
-                };
-                if let Some(run) = run {
-                    recorder.client().service.request_database_signature_early(&request, &url, run, &response);
-                }
-                response
+                let is_timed = has_timeout && classification.family == Some(Family::Arch);
+                Box::pin(recorder.client().service.serve_live_file(request, &url, run, is_timed)).await
             }
             Err(refusal) => self.record_and_report_fault(&refusal, recorder).into_redirect_to(&url),
         })
+    }
+
+    /// Serves the live URL of a file that is not a package. `is_timed` is set if pacman's timeout applies.
+    async fn serve_live_file(
+        self: &Arc<Self>,
+        request: ClientRequest,
+        url: &Url,
+        run: Option<HookRun>,
+        is_timed: bool,
+    ) -> ProxyResponse {
+        let needs_new_confirmation = root::locate_top_level_metadata(url).is_some()
+            || MetadataSignature::metadata_url_for_signature(url).is_some();
+        let request = ClientRequest { needs_new_confirmation, ..request };
+        let handling = self.serve_live_metadata(&request, url, run);
+        let response = if is_timed {
+            let redirect = |_| redirect_to_mirror(url, "the node has no response within pacman's timeout");
+            timeout(PACMAN_WAIT_MAX, handling).await.unwrap_or_else(redirect)
+        } else {
+            handling.await
+        };
+        if let Some(run) = run {
+            self.request_database_signature_early(&request, url, run, &response);
+        }
+        response
     }
 
     pub(super) fn file_on_mirror(&self, url: Url) -> NamedFile {

@@ -237,7 +237,7 @@ impl ClientService {
                     if !is_own_host {
                         return self.redirect_to_own_address(&path, client);
                     }
-                    return Ok(self.serve_private_file(file, method, headers, client, recorder).await);
+                    return Ok(Box::pin(self.serve_private_file(file, method, headers, client, recorder)).await);
                 }
                 // The access log must not contain a key.
                 recorder.set_own_page(PresentedKeys::default().take_from_query(&path));

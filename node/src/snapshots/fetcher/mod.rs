@@ -93,7 +93,7 @@ impl MetadataFetcher {
         if let Some(stated) = &fetch.stated_digest
             && let Some((lists, repo)) = self.mirror_list_of(&fetch.url)
         {
-            fetch.requester.run_local_task(lists.refresh_for_client(&repo, Some(stated))).await;
+            fetch.requester.run_local_task(lists.refresh_for_client(&repo, Some(stated)).boxed()).await;
         }
         let repo = self.repos.find_by_repomd_url(&fetch.url);
         if let Some(permitted) = repo.and_then(|repo| repo.repomd_versions_from_metalink()) {

@@ -131,6 +131,16 @@ impl RegistryClient {
         {
             request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_ACCEPT_HEADER));
         }
+        Box::pin(self.send_within_scope(client, request, scope)).await
+    }
+
+    /// Sends `request` with the cached token for `scope`, and again with a new token if the registry demands one.
+    async fn send_within_scope(
+        &self,
+        client: &UpstreamClient,
+        request: Request,
+        scope: TokenScope,
+    ) -> Result<UpstreamResponse, Fault> {
         let tokens = &self.state;
         let cached = tokens.servers.get(&scope.registry);
         let token = match &cached {

@@ -342,7 +342,7 @@ impl HostLimits {
             return NeedsOwnConnection(None);
         };
         ticket.share_http2_connection(&connection);
-        send_on_stream(request, ticket, &connection).await
+        Box::pin(send_on_stream(request, ticket, &connection)).await
     }
 
     /// Sends a request on an HTTP/2 connection that another request has opened.
@@ -355,7 +355,7 @@ impl HostLimits {
         if self.routes.check_open_connection(&request.host, connection.hop(), request.reach).is_err() {
             return NeedsOwnConnection(None);
         }
-        send_on_stream(request, ticket, connection).await
+        Box::pin(send_on_stream(request, ticket, connection)).await
     }
 
     async fn send_in_pipeline(
