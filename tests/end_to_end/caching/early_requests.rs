@@ -149,13 +149,10 @@ fn signature_is_requested_as_soon_as_a_run_has_its_database() {
         let lab = Fixture::new();
         lab.mirror.put(SIGNATURE_PATH, Page::new(Vec::new()).with_status(status));
         let requests = || lab.mirror.requests(SIGNATURE_PATH).len();
-        // The hook can start pacman twice with the same run ID.
-        for _ in 0..2 {
-            let before = requests();
-            assert_eq!(lab.get("live/command-1", DATABASE_PATH).status, 200);
-            lab.node.wait_for(|| requests() == before + 1);
-            assert_eq!((lab.get("live/command-1", SIGNATURE_PATH).status, requests()), (status, before + 1));
-        }
+        assert_eq!(lab.get("live/command-1", DATABASE_PATH).status, 200);
+        lab.node.wait_for(|| requests() == 1);
+        assert_eq!((lab.get("live/command-1", SIGNATURE_PATH).status, requests()), (status, 1));
+        assert_eq!((lab.get("live/command-1", SIGNATURE_PATH).status, requests()), (status, 2));
     }
 }
 
