@@ -50,6 +50,7 @@ sub look_up_host {
   $is_lookup_silent{$host} = $addresses ne $recorded && is_still_silent($host, $path);
   return $addresses if $is_lookup_silent{$host};
 
+  local $ENV{RES_OPTIONS} = ($ENV{RES_OPTIONS} // q{}) . (is_left_to_proxy($host) ? ' timeout:1 attempts:2' : q{});
   my $began_at = time;
   my @found = split /,/, run_probe(sub { join q{,}, resolve($host) }, 0);
   $addresses = select_addresses($host, @found) if @found;
@@ -57,6 +58,14 @@ sub look_up_host {
   my $text = $is_lookup_silent{$host} ? "silent $addresses" : $addresses;
   save_lookup($path, $text) if $text ne $recorded;
   return $addresses;
+}
+
+# Returns whether a proxy resolves the host for apt, which then waits for no name server.
+sub is_left_to_proxy {
+  my ($host) = @_;
+  my $is_exempt = grep({ ($setting{"acquire::${_}::proxy::$host"} // q{}) eq 'DIRECT' } qw(http https))
+    || grep { $_ && $host =~ /\Q$_\E\z/i } split /[\s,]+/, $ENV{no_proxy} // q{};
+  return may_use_proxy() && !$is_exempt;
 }
 
 sub is_still_silent {

@@ -118,9 +118,10 @@ is_still_silent() { # HOST FILE
 
 # Looks up a host with the system's resolver, which applies this machine's search domains. getent has one exit status for
 # all failures, so the duration tells a timeout from a refusal.
-# Reads $node. Sets $addresses if the lookup succeeds, and $silence to `silent ` after a timeout.
+# Reads $node. Sets $addresses if the lookup succeeds, $silence to `silent ` after a timeout, and the environment.
 query_resolver() { # HOST
   silence=''
+  ! is_left_to_proxy "$1" || export RES_OPTIONS="${RES_OPTIONS:-} timeout:1 attempts:2"
   read_uptime && lookup_began_at=$uptime
   if ! dns_response=$(exec getent ahosts "$1"); then
     read_uptime
@@ -131,6 +132,17 @@ query_resolver() { # HOST
   addresses='' public_addresses=''
   for_each_line "$dns_response" add_address
   if [ -z "$addresses" ] && node_confirms "/-/resolves/$1?private"; then addresses=public$public_addresses; fi
+}
+
+# Succeeds if a proxy resolves HOST for the package manager, which then waits for no name server.
+# Reads $proxy and the proxy variables in the environment. Sets $domain.
+is_left_to_proxy() { # HOST
+  [ -n "${proxy:-}${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}" ] || return 1
+  domain=$1.
+  while [ -n "$domain" ]; do
+    case ,${no_proxy:-${NO_PROXY:-}}, in ',*,' | *[,\ ]"${domain%.}",* | *[,\ *]".${domain%.}",*) return 1 ;; esac
+    domain=${domain#*.}
+  done
 }
 
 # Appends a comma and the address at the start of a line to the private or the public addresses, if it is new.

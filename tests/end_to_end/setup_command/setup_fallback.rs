@@ -379,6 +379,25 @@ fn hooks_wait_for_a_silent_name_server_once_and_notice_its_return() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn hooks_do_not_wait_for_a_name_server_that_a_proxy_makes_unnecessary() {
+    let (lab, _hosts) = lab_with_internal_host();
+    let (_socket, address) = bind_name_server(0);
+    use_name_servers(&lab, "split.invalid", &[address], 30);
+    // rpm looks up the machine's own name.
+    lab.client.sh("echo 'hosts: files dns' >/etc/nsswitch.conf; echo 127.0.0.1 localhost $(uname -n) >/etc/hosts");
+    // A command that waited for the resolver's own timeout would take a minute.
+    for (command, path) in REFRESH_COMMANDS {
+        let before = lab.origin.requests(path).len();
+        lab.client.sh(&format!(
+            "rm -f /run/imirror-client/dns-*
+             RES_OPTIONS=attempts:2 http_proxy=http://127.0.0.1:9 no_proxy=localhost,example.org timeout 50 {command}"
+        ));
+        assert!(lab.origin.requests(path).len() > before, "{command}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn hooks_fall_back_if_the_node_does_not_allow_the_host() {
     let mut lab = HooksFixture::new("dash");
     lab.node.stop();
