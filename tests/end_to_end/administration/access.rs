@@ -225,6 +225,23 @@ fn every_restriction_holds_on_every_route_on_the_own_server_and_through_another(
 }
 
 #[test]
+fn server_with_peers_blames_its_dead_parent_proxy_and_not_the_mirror() {
+    let proxy = reserve_loopback_port();
+    let addresses = [reserve_loopback_port(), reserve_loopback_port()];
+    let site = [0, 1].map(|index| {
+        let node = configure_site_node(index, &addresses, &[], "");
+        let mut node = node.with_env_var("IMIRROR_UPSTREAM_PROXY", &format!("http://{proxy}"));
+        node.run();
+        node
+    });
+    site[0].wait_for(|| live_node_count(&site[0]) == 2);
+
+    assert_eq!(site[0].get("http://mirror.example.org/pool/a_1_all.deb").status, 502);
+    let health = String::from_utf8(site[0].get("/-/api/health").body).unwrap();
+    assert!(health.contains(&format!("parent {proxy}")) && !health.contains("mirror.example.org"), "{health}");
+}
+
+#[test]
 fn server_without_an_uplink_is_shown_and_raises_no_alarm() {
     let servers = Servers::start();
     let default = &[Restriction::RepositoriesThroughPeers.setting()][..];

@@ -140,8 +140,9 @@ impl HostHealth {
             return;
         }
         self.public_servers.record(url, access);
-        // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it.
-        let concerns_parent = has_no_connection && fault.no_peer_reason.is_none();
+        // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it, unless a
+        // peer may still serve the requests for other hosts.
+        let concerns_parent = has_no_connection && (fault.no_peer_reason.is_none() || !self.routes.takes_detours());
         let parent = if concerns_parent { self.parent_proxy_health_key(url) } else { None };
         let host = (HealthRecordScope::Host, parent.unwrap_or_else(|| host_and_port(url)));
         if let Some(since) = self.records.record_failure(&host, fault, url) {

@@ -351,6 +351,11 @@ impl Routes {
         self.config.through_peers != Some(ThroughPeers::Nothing)
     }
 
+    /// Returns whether the administrator lets this server use another server's uplink.
+    pub(super) fn takes_detours(&self) -> bool {
+        self.uses_peers() && (self.config.through_peers.is_some() || !self.has_uplink())
+    }
+
     pub(super) fn detour_site(&self) -> Option<&Site> {
         self.detour_site.as_ref()
     }
