@@ -56,7 +56,7 @@ pub use npm::NpmTarball;
 pub use ostree::is_libostree;
 pub use package::{ExpectedChecksum, Package, UnparsedRelations};
 pub use python::is_python_project_page;
-pub use recognition::{RECOGNITION_BYTES_MAX, has_repository_format};
+pub use recognition::{RECOGNITION_BYTES_MAX, has_repository_format, needs_recognition};
 use relation::{Dependency, Requirement, VersionOperator};
 pub use released::is_released;
 pub use single_version::belongs_to_one_version;

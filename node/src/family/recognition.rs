@@ -4,6 +4,9 @@
 //! have no common format. Neither depends on the name: a redirect or a digest can hide a file's kind, and a client could
 //! simply request the name that suits the content.
 
+use http::HeaderMap;
+use http::header::CONTENT_TYPE;
+
 use super::RegistryPath;
 use super::magic::{AmbiguousFile, has_magic_number, is_html, skip_comments};
 use super::python::is_python_project_page;
@@ -47,6 +50,16 @@ const TEXT_PATTERNS: [&str; 10] = [
 
 /// A project's page in a Python index contains one of these, as HTML and as JSON.
 const PYTHON_PAGE_MARKERS: [&str; 5] = ["pypi:repository-version", "\"api-version\"", ">Links for ", ".whl", ".tar.gz"];
+
+/// Returns whether a response may be an application's text or a private file. Only the server chooses the media type, and
+/// mirrors label nearly all their bytes as binary, so most downloads need no test.
+pub fn needs_recognition(url: &Url, headers: &HeaderMap) -> bool {
+    let is_text = |media_type: &[u8]| {
+        let media_type = String::from_utf8_lossy(media_type).to_ascii_lowercase();
+        ["text/", "json", "xml", "yaml", "csv", "javascript"].iter().any(|part| media_type.contains(part))
+    };
+    headers.get_all(CONTENT_TYPE).iter().any(|it| is_text(it.as_bytes())) || AmbiguousFile::of_url(url).is_some()
+}
 
 /// Returns whether a file that starts with `first_bytes` is binary, or is in a text format of a repository. `is_whole`
 /// means that the file has no further bytes.

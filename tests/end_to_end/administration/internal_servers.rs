@@ -104,12 +104,15 @@ fn application_that_ignores_the_end_of_a_path_reveals_no_content() {
         // The range that begins at byte 12 looks like an index.
         const REPORT: &[u8] = b"name,salary\nPackage: staff,1\n";
         let application = start_server("10.30.0.2");
-        application.set_handler(|request| match request.path.split('/').nth(1).unwrap() {
+        let report_in = |directory: &str| match directory {
             "gzip" => with_gzip_coding(REPORT),
             "brotli" => Page::new(b"\x0b\x02\x80staff\x03".to_vec()).with_header("Content-Encoding: br"),
             "mislabelled" => Page::new(REPORT.to_vec()).with_header("Content-Encoding: gzip"),
             "redirect" => Page::new(REPORT.to_vec()).with_status(302).with_header("Location: /login"),
-            _ => Page::new(REPORT.to_vec()).with_header("Content-Type: application/octet-stream"),
+            _ => Page::new(REPORT.to_vec()),
+        };
+        application.set_handler(move |request| {
+            report_in(request.path.split('/').nth(1).unwrap()).with_header("Content-Type: text/csv")
         });
         let node = Node::start(&[], "");
         let by_hash = format!("by-hash/SHA256/{}", sha256_hex(b"other"));
@@ -133,7 +136,7 @@ fn ranges_codings_and_digests_of_an_internal_repository_need_no_setting() {
         let mirror = start_server("10.30.0.2");
         let node = Node::start(&[], "");
         let index = [&b"\0ZCK1"[..], &[b'a'; 20_000]].concat();
-        mirror.put("/repodata/primary.xml.zck", Page::new(index.clone()));
+        mirror.put("/repodata/primary.xml.zck", Page::new(index.clone()).with_header("Content-Type: text/plain"));
         for (range, expected) in [("0-0", &index[..1]), ("0-99", &index[..100]), ("15000-", &index[15_000..])] {
             let range = format!("Range: bytes={range}");
             for headers in [&[&*range, "Cookie: a=b"][..], &[&range]] {
@@ -152,10 +155,16 @@ fn ranges_codings_and_digests_of_an_internal_repository_need_no_setting() {
         assert_eq!(node.get_with_headers(&mirror.url("/repodata/primary.xml.zck"), &headers).status, 206);
         assert_eq!(tests_of_start(), before);
 
+        mirror.put(
+            "/pool/a_1_all.deb",
+            Page::new(b"exit".to_vec()).with_header("Content-Type: application/octet-stream"),
+        );
+        assert_eq!(node.get(&mirror.url("/pool/a_1_all.deb")).body, b"exit");
+
         let configuration = br#"{"any":"text"}"#;
         let digest = sha256_hex(configuration);
         let stored = format!("/storage/{digest}/data");
-        mirror.put(&stored, Page::new(configuration.to_vec()));
+        mirror.put(&stored, Page::new(configuration.to_vec()).with_header("Content-Type: application/json"));
         for (path, page) in [
             ("/noarch/repodata.json", with_gzip_coding(br#"{"info":{"subdir":"noarch"}}"#)),
             ("/simple/a/", with_gzip_coding(b"<html><a href='a-1.tar.gz'>").with_header("Content-Type: text/html")),

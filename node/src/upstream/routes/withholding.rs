@@ -1,8 +1,8 @@
 //! Judges the responses from places that the node reaches and a client may not: internal addresses, and everything behind
 //! the login at the parent proxy.
 //!
-//! A client chooses the URL, and many web applications ignore the end of a path. Only the content therefore shows whether
-//! a response is a repository's file. A 304 and the response to a HEAD request have no content to withhold.
+//! A client chooses the URL, and many web applications ignore the end of a path. A response that its server labels as text
+//! must therefore begin like a repository's file. A 304 and the response to a HEAD request have no content to withhold.
 
 use std::io::Read;
 use std::net::IpAddr;
@@ -21,7 +21,9 @@ use tokio::time::Instant;
 
 use super::Routes;
 use crate::content::{KeyHash, Url};
-use crate::family::{RECOGNITION_BYTES_MAX, RegistryPath, has_repository_format, is_python_project_page};
+use crate::family::{
+    RECOGNITION_BYTES_MAX, RegistryPath, has_repository_format, is_python_project_page, needs_recognition,
+};
 use crate::fault::Fault;
 use crate::rules::access::{AccessRequest, Admitted, Content, InternalReach, Step};
 use crate::rules::packages::has_html_content_type;
@@ -75,7 +77,11 @@ pub(in crate::upstream) async fn withhold_other_content<'a>(
 ) -> Result<(), Fault> {
     let admitted = &request.access;
     let url = response.url.clone();
-    if response.status == StatusCode::NOT_MODIFIED || routes.access_rules.is_exempt_from_content_test(admitted, &url) {
+    let is_download = response.status.is_success() && !needs_recognition(&url, &response.headers);
+    if is_download
+        || response.status == StatusCode::NOT_MODIFIED
+        || routes.access_rules.is_exempt_from_content_test(admitted, &url)
+    {
         return Ok(());
     }
     let address = match response.via {
@@ -95,6 +101,8 @@ pub(in crate::upstream) async fn withhold_other_content<'a>(
     }
 
     let Err(reason) = verdict.and_then(|()| judge_proxies(routes, admitted, response)) else { return Ok(()) };
+    // The caller has no response yet, so a body that does not begin counts as silence.
+    let _unanswered = request.requester.count_unanswered();
     if shows_repository_file(response).await? || has_requested_digest(admitted, response).await? {
         return Ok(());
     }
