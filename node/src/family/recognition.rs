@@ -6,6 +6,7 @@
 
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
+use percent_encoding::percent_decode_str;
 
 use super::RegistryPath;
 use super::magic::{AmbiguousFile, has_magic_number, is_html, skip_comments};
@@ -22,14 +23,15 @@ const BINARY_HEADER_BYTES: usize = 512;
 /// Patterns for the start of a text after its comments, separated by `|`.
 const TEXT_PATTERNS: [&str; 10] = [
     // Debian's packages and top-level metadata
-    "!<arch>\n*|-----BEGIN PGP SIGNED MESSAGE-----*|Origin: *|Label: *|Suite: *|Codename: *|Archive: *|Component: *|\
+    "!<arch>\n*|-----BEGIN PGP SIGN*|-----BEGIN PGP PUBLIC KEY*|-----BEGIN PUBLIC KEY*|\
+     Origin: *|Label: *|Suite: *|Codename: *|Archive: *|Component: *|\
      Components: *|Architecture: *|Architectures: *|Acquire-By-Hash: *|MD5Sum:*|SHA1:*|SHA256:*|SHA512:*|\
      Date: *\nMD5Sum:*|Date: *\nSHA*:*|Description: *\nSHA*:*|Version: *\nSHA*:*",
     // Debian's indexes, source packages, changelogs and sources, and Ubuntu's releases
     "Package: *|SHA*-Current: *|Format: *\nSource: *|---\nFile: DEP-11*|suite: *|* (*) *; urgency=*|Types: deb*|\
      Enabled: *\nTypes: deb*|Dist: *",
     // RPM's metadata
-    "<repomd*|<metalink*|<repoindex*|<metadata*/metadata/common*|<filelists*|<otherdata*|<susedata*|<updates*<update *|\
+    "<repomd*|<metalink*|<repoindex*|<metadata*/metadata/common*|<filelists*|<otherdata*|<susedata*|<updates*<update *|<updates></*|<updates/>*|<updates>\n</*|\
      <comps*|<!DOCTYPE comps*|---\ndocument: modulemd*",
     // Mirror lists and repository definitions
     "http://*|https://*|ftp://*|rsync://*|Server = *|[*]*\nbaseurl*|[*]*\nmetalink*|[*]*\nmirrorlist*",
@@ -49,7 +51,8 @@ const TEXT_PATTERNS: [&str; 10] = [
 ];
 
 /// A project's page in a Python index contains one of these, as HTML and as JSON.
-const PYTHON_PAGE_MARKERS: [&str; 5] = ["pypi:repository-version", "\"api-version\"", ">Links for ", ".whl", ".tar.gz"];
+const PYTHON_PAGE_MARKERS: [&str; 6] =
+    ["pypi:repository-version", "\"api-version\"", ">Links for ", ".whl", ".tar.gz", ".zip"];
 
 /// Returns whether a response may be an application's text or a private file. Only the server chooses the media type, and
 /// mirrors label nearly all their bytes as binary, so most downloads need no test.
@@ -68,17 +71,16 @@ pub fn has_repository_format(url: &Url, first_bytes: &[u8], is_whole: bool) -> b
     if let Some(kind) = AmbiguousFile::of_url(url) {
         return kind.can_start_with(first_bytes);
     }
-    if has_magic_number(url, first_bytes)
-        || is_binary(first_bytes)
-        || AmbiguousFile::PublicKeyOrSignature.can_start_with(first_bytes)
-    {
+    if has_magic_number(url, first_bytes) || is_binary(first_bytes) {
         return true;
     }
 
     let comments = [("<?", "?>"), ("<!--", "-->"), ("#", "\n"), ("//", "\n")];
     let text = String::from_utf8_lossy(skip_comments(first_bytes, &comments));
     if is_python_project_page(url) {
-        return PYTHON_PAGE_MARKERS.iter().any(|marker| text.contains(marker));
+        // An application's page can repeat its URL.
+        let requested = percent_decode_str(url.as_str()).decode_utf8_lossy();
+        return PYTHON_PAGE_MARKERS.iter().any(|marker| text.contains(marker) && !requested.contains(marker));
     }
     // An index can be empty. The others are the responses to a registry's version check and a node's health check.
     let is_trivial = is_whole && matches!(first_bytes.trim_ascii(), b"" | b"{}" | b"true" | b"ok");
@@ -87,7 +89,10 @@ pub fn has_repository_format(url: &Url, first_bytes: &[u8], is_whole: bool) -> b
     let is_checksum = text.split_ascii_whitespace().next().and_then(Digest::from_hex_by_length).is_some();
     let mut patterns = TEXT_PATTERNS.iter().flat_map(|patterns| patterns.split('|'));
     let is_medium = is_whole && describes_suse_medium(url, &text);
+    // A key can follow a description.
+    let has_key = text.contains("\n-----BEGIN PGP PUBLIC KEY") && !is_html(first_bytes);
     is_trivial
+        || has_key
         || is_tag_list
         || is_checksum
         || is_medium
@@ -124,6 +129,7 @@ mod tests {
             ("/dists/a/Release.gpg", "-----BEGIN PGP SIGNATURE-----\n"),
             ("/Release", "Date: Tue, 14 Nov 2023 22:00:00 +0000\nMD5Sum:\n"),
             ("/Packages", ""),
+            ("/repodata/a-updateinfo.xml", "<?xml version=\"1.0\"?>\n<updates/>"),
             ("/Packages.diff/Index", "SHA256-Current: 00 1\n"),
             ("/a_1_changelog", "a (1-1) unstable; urgency=medium\n"),
             ("/RPM-GPG-KEY-lab", "The lab's key\n\n-----BEGIN PGP PUBLIC KEY BLOCK-----\n"),
@@ -168,6 +174,13 @@ mod tests {
                 assert!(!is_recognised(path, content), "{path}: {}", content.escape_ascii());
             }
         }
+    }
+
+    #[test]
+    fn page_is_not_recognised_by_a_key_or_by_its_own_url() {
+        assert!(!is_recognised("/InRelease", b"<html>Staff\n-----BEGIN PGP PUBLIC KEY BLOCK-----\n"));
+        assert!(!is_recognised("/InRelease", "©2027, for staff only".as_bytes()));
+        assert!(!is_recognised("/a.whl/simple/a/", b"<html>/a.whl/simple/a/ is for staff only"));
     }
 
     #[test]

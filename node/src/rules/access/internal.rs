@@ -7,6 +7,7 @@
 use std::net::IpAddr;
 
 use http::Method;
+use percent_encoding::percent_decode_str;
 
 use super::{AccessRules, Admitted, Route, is_private_address, normalise};
 use crate::config::ClientNetwork;
@@ -28,6 +29,9 @@ const PATH_PATTERNS: &str = "/v2/ /-/health */repo/config */repo/summary */repo/
                              */delta-indexes/*.index */deltas/*/superblock */@v/*.zip */@v/*.mod */@v/*.info \
                              */linux-*/*-*.tar.bz2 */noarch/*-*.tar.bz2 */packages/*-*.tar.gz */simple/*/*-*.tar.gz \
                              */+f/*-*.tar.gz */@v/list */dist-upgrader-all/* */api/gpg/key/public";
+
+/// The same for paths that lead to a script. `.pl` and `.py` are missing, because mirrors name directories after hosts.
+const SCRIPT_PATTERNS: &str = "*/cgi-bin/* *.cgi/* *.fcgi/* *.php/* *.asp/* *.aspx/* *.ashx/* *.jsp/*";
 
 /// The query parameters of mirror lists and registries. With any other, a web application could select a page.
 const QUERY_PARAMETERS: &str = "repo arch release infra content protocol country countme cookies ns n last";
@@ -136,6 +140,9 @@ fn is_repository_file(url: &Url) -> bool {
     if name.contains("%2f") || name.contains("%5c") || name.contains(['\\', ';']) {
         return false;
     }
+    if may_reach_application(url) {
+        return false;
+    }
     if may_leave_its_directory(url) {
         // Metadata can list packages outside its repository's directory.
         let is_of_distribution = matches!(classified.family, Some(Family::Rpm | Family::Deb | Family::Arch));
@@ -155,6 +162,15 @@ fn is_repository_file(url: &Url) -> bool {
         || matches(PATH_PATTERNS, url.path())
 }
 
+/// Returns whether `url` continues after a script, whose output need not be labelled as text, or has a control character,
+/// which would make a page that repeats its URL look binary.
+fn may_reach_application(url: &Url) -> bool {
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy().to_ascii_lowercase();
+    let path = decode(url.path());
+    decode(url.as_str()).contains(char::is_control)
+        || SCRIPT_PATTERNS.split(' ').any(|it| matches_wildcard_pattern(it, &path))
+}
+
 /// The node sends a field of the response to the registry, which any client can run. Other URLs must not qualify.
 fn is_token_service(url: &Url) -> bool {
     let name = url.path().trim_end_matches('/').rsplit('/').next().unwrap_or_default();
@@ -170,4 +186,20 @@ fn is_named_by_digest(url: &Url) -> bool {
 
 fn file_name(url: &Url) -> &str {
     url.path().rsplit('/').next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_for_an_application_is_no_repository_file() {
+        let is_file = |path: &str| is_repository_file(&Url::parse(&format!("http://example.org{path}")).unwrap());
+        assert!(is_file("/ftp.example.pl/a_1_all.deb"));
+        for path in
+            ["/export.PHP/a_1_all.deb", "/cgi-bin/export/a_1_all.deb", "/%01/a_1_all.deb", "/mirrorlist?repo=%01"]
+        {
+            assert!(!is_file(path), "{path}");
+        }
+    }
 }
