@@ -26,9 +26,9 @@ use crate::rules::access::InternalReach;
 use crate::upstream::host_health::HostHealth;
 use crate::upstream::routes::Routes;
 
-/// A first hop that has not accepted the connection after this time may be blocked. The time allows for a slow name
-/// server and a lost packet.
-const FIRST_HOP_LATE_AFTER: Duration = Duration::from_secs(3);
+/// A first hop that has not accepted the connection after this time may be blocked. A detour must begin well before
+/// the download is handed to another zone, or the node never learns that the hop is blocked.
+const FIRST_HOP_LATE_AFTER: Duration = Duration::from_secs(1);
 
 /// Opens connections to upstream servers and to proxies, on this node's own route.
 pub struct Connector {

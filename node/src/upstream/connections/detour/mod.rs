@@ -192,7 +192,8 @@ impl Detours {
         };
         let servers = site.detour_servers(self.routes.detour_server(host, port));
         let attempts = servers.into_iter().map(|server| send_through(server).boxed()).collect();
-        failover::use_working_server(attempts, has_route_failed).await
+        // Each open detour shares the slot.
+        failover::use_working_server(attempts, || Arc::strong_count(slot) > 1, has_route_failed).await
     }
 }
 
