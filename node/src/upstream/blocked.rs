@@ -7,7 +7,7 @@ use super::connections::parent::{self, EXCEPTION_ADVICE};
 use super::request::UpstreamResponse;
 use crate::config::ParentProxy;
 use crate::content::Url;
-use crate::family::{classify_url, is_html};
+use crate::family::{ContentClass, classify_url, is_html};
 use crate::fault::{Cause, Fault};
 use crate::rules::packages::has_html_content_type;
 
@@ -27,10 +27,14 @@ pub(super) fn detect_block_page(
     Some(fault)
 }
 
-/// Returns whether a successful response for a repository's file is a web page, such as a proxy's login page.
+/// Returns whether a successful response for a package or top-level metadata is a web page, such as a proxy's login page.
 pub(super) async fn is_page_instead_of_file(response: &mut UpstreamResponse) -> Result<bool, Fault> {
     let is_labelled_as_page = response.status.is_success() && has_html_content_type(&response.headers);
-    let is_for_file = classify_url(&response.url).class.is_repository_content();
+    // A mirror can have pages among its other files, and can respond to a missing signature with one.
+    let is_top_level =
+        ["/InRelease", "/Release", "/repomd.xml", ".db"].iter().any(|it| response.url.path().ends_with(it));
+    let classified = classify_url(&response.url);
+    let is_for_file = is_top_level || (classified.class == ContentClass::Package && !classified.is_installer);
     Ok(is_labelled_as_page && is_for_file && is_html(&response.body.peek_first_chunk().await?))
 }
 
