@@ -14,7 +14,7 @@ use crate::os::data_dirs::{STATE_FILE_NAMES, STATE_MARKER_NAME};
 /// `history`.
 pub(super) fn claim_state_dir(dir: &Path, token: Option<&Token>) -> anyhow::Result<()> {
     let marker = dir.join(STATE_MARKER_NAME);
-    if marker.exists() {
+    if marker.is_file() {
         return Ok(());
     }
     // Up to version 0.15.0, only the keys identify the directory. Either of them can have been deleted to get a new one.
@@ -35,7 +35,8 @@ fn check_for_foreign_files(dir: &Path) -> anyhow::Result<()> {
         anyhow::ensure!(
             !has_data || is_from_join,
             "{} is not the state directory of a node, and a node there would overwrite files such as {}. Move those \
-             files away, or set `state_dir` to an empty directory",
+             files away, or set `state_dir` to an empty directory. If a node has written them, create the empty file \
+             {STATE_MARKER_NAME} there",
             dir.display(),
             path.display()
         );
