@@ -2,14 +2,19 @@
 //! the proxy's rules for misses, its rewriting of URLs, or its rules for the target of a redirect. The node therefore
 //! sends the proxy a HEAD request on behalf of the client, called a *delivery check*.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
-use http::StatusCode;
+use http::header::LOCATION;
+use http::{HeaderMap, Method, StatusCode};
 use imirror_common::redirect::{is_followed_redirect, parse_location};
 
 use super::head::RawMessageHeaders;
 use super::login::{copied_headers, has_connection_bound_login};
 use crate::content::Url;
-use crate::upstream::host_and_port;
+use crate::rules::access::Route;
+use crate::server::client::ClientService;
+use crate::upstream::{Request, Requester, host_and_port};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DeliveryCheckResult {
@@ -31,6 +36,23 @@ impl DeliveryCheckResult {
             }
             _ => Self::NotDelivered,
         }
+    }
+}
+
+/// Asks an HTTPS server, to which the proxy has permitted a tunnel, whether it redirects `url` to a further server.
+pub(super) async fn check_for_redirect(service: &ClientService, client: IpAddr, url: &Url) -> DeliveryCheckResult {
+    let Ok(admitted) = service.admit_lookup(client, Route::Probe, url) else {
+        return DeliveryCheckResult::NotDelivered;
+    };
+    let request = Request::new(Method::HEAD, url.clone(), HeaderMap::new(), Requester::for_all_clients(&admitted));
+    match service.upstreams.send(request).await {
+        Ok(response) if is_followed_redirect(response.status) => {
+            let target = response.headers.get(LOCATION).and_then(|location| parse_location(url, location.as_bytes()));
+            target.map_or(DeliveryCheckResult::NotDelivered, DeliveryCheckResult::Redirected)
+        }
+        // A URL that is signed for GET gives HEAD an error.
+        Ok(_) => DeliveryCheckResult::Delivered,
+        Err(_) => DeliveryCheckResult::NotDelivered,
     }
 }
 

@@ -307,7 +307,11 @@ impl<'a> FrontEndConnection<'a> {
         for _ in 0..=REDIRECTS_MAX {
             let check = delivery::build_delivery_check_request(request, &url);
             let Ok(response) = self.send_access_check(check).await else { return false };
-            match DeliveryCheckResult::from_response(&url, &response) {
+            let mut result = DeliveryCheckResult::from_response(&url, &response);
+            if url.is_https() && result == DeliveryCheckResult::Delivered {
+                result = Box::pin(delivery::check_for_redirect(&self.front.service, self.peer.ip(), &url)).await;
+            }
+            match result {
                 DeliveryCheckResult::Delivered => return true,
                 DeliveryCheckResult::Redirected(target) => url = target,
                 DeliveryCheckResult::NotDelivered => break,

@@ -11,6 +11,7 @@ use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::site::start_site_at_addresses;
 use imirror_tests::squid::{Squid, generated_squid_config};
+use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use rustix::net::{AddressFamily, SocketType};
 
@@ -545,6 +546,38 @@ fn uncached_package_is_downloaded_only_if_squid_would_deliver_it() {
     assert_body(&download("second"), &package);
     // The hit adds nothing to the access check and the delivery check of the miss.
     squid.wait_for_log_entry(&origin.url(&path("second")), 2);
+}
+
+#[test]
+#[ignore = "needs Squid"]
+fn squid_decides_about_the_target_of_a_redirect_from_an_https_server() {
+    let authority = CertificateAuthority::default();
+    let trust_store = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&trust_store, authority.pem()).unwrap();
+    let [hop, banned] = [(); 2].map(|()| Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100))));
+    let origin = Origin::start();
+    let [listen, central] = [(); 2].map(|()| reserve_loopback_port());
+    let section = format!("[central_proxy]\nlisten = '{listen}'\naddress = '{central}'");
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address(), hop.address(), banned.address()], &section)
+        .with_env_var("SSL_CERT_FILE", trust_store.path().to_str().unwrap());
+    node.run();
+    let mut squid = Squid::new();
+    squid.configure(&format!(
+        "{}acl banned port {}\nhttp_access deny banned\nhttp_access allow all\n",
+        generated_squid_config(&node, &["--kind", "front"]),
+        banned.address().rsplit(':').next().unwrap()
+    ));
+    start_central_squid(&mut squid, central);
+
+    let redirect = |url: String| Page::new(Vec::new()).with_status(302).with_header(&format!("Location: {url}"));
+    for (path, server, status) in [("/a_1_all.deb", &hop, 200), ("/b_1_all.deb", &banned, 302)] {
+        origin.put(path, redirect(hop.url(path)));
+        hop.put(path, redirect(server.url("/file")));
+        server.put("/file", Page::new(pseudo_random_bytes(1, 2048)));
+        let mut connection = Connection::from_stream(connect_from(CLIENT_IP, listen));
+        assert_eq!(get(&mut connection, &origin.url(path), "").status, status, "{path}");
+    }
+    assert_eq!(banned.connection_count(), 0);
 }
 
 #[test]
