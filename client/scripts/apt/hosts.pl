@@ -63,15 +63,17 @@ sub look_up_host {
 # Returns whether a proxy resolves the host for apt, which then waits for no name server.
 sub is_left_to_proxy {
   my ($host) = @_;
-  my $is_exempt = grep({ ($setting{"acquire::${_}::proxy::$host"} // q{}) eq 'DIRECT' } qw(http https))
+  my ($http, $https) = map { $setting{"acquire::${_}::proxy::$host"} || $setting{"acquire::${_}::proxy"} || q{} } qw(http https);
+  my $is_exempt = grep({ $_ eq 'DIRECT' } $http, $https)
     || grep { $_ && $host =~ /\Q$_\E\z/i } split /[\s,]+/, $ENV{no_proxy} // q{};
-  return may_use_proxy() && !$is_exempt;
+  # HTTPS inherits the proxy for HTTP.
+  return ($http || $ENV{http_proxy}) && !$is_exempt;
 }
 
 sub is_still_silent {
   my ($host, $path) = @_;
   local $ENV{PATH} = '/usr/bin:/bin';
-  run_probe(sub { exec '/bin/sh', '-c', '(getent ahosts "$1" && rm -f "$2") >/dev/null & sleep 0.1', 'sh', $host, $path });
+  run_probe(sub { exec '/bin/sh', '-c', '(getent ahosts "$1" && rm -f "$2") >/dev/null & sleep 0.5', 'sh', $host, $path });
   return -e $path;
 }
 

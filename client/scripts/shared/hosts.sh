@@ -112,7 +112,7 @@ print_addresses_to_compare() { # HOST
 # as it does when a nearby name server is back. The lookup must not keep any of the caller's pipes open.
 # Uses no variables.
 is_still_silent() { # HOST FILE
-  /bin/sh -c '(getent ahosts "$1" && rm -f "$2") & sleep 0.1' sh "$@" >/dev/null 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-
+  /bin/sh -c '(getent ahosts "$1" && rm -f "$2") & sleep 0.5' sh "$@" >/dev/null 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-
   [ -e "$2" ]
 }
 
@@ -134,10 +134,10 @@ query_resolver() { # HOST
   if [ -z "$addresses" ] && node_confirms "/-/resolves/$1?private"; then addresses=public$public_addresses; fi
 }
 
-# Succeeds if a proxy resolves HOST for the package manager, which then waits for no name server.
+# Succeeds if a proxy resolves HOST for both HTTP and HTTPS. The package manager then waits for no name server.
 # Reads $proxy and the proxy variables in the environment. Sets $domain.
 is_left_to_proxy() { # HOST
-  [ -n "${proxy:-}${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}" ] || return 1
+  [ -n "${proxy:-}${all_proxy:-}${ALL_PROXY:-}${http_proxy:+${https_proxy:-}${HTTPS_PROXY:-}}" ] || return 1
   domain=$1.
   while [ -n "$domain" ]; do
     case ,${no_proxy:-${NO_PROXY:-}}, in ',*,' | *[,\ ]"${domain%.}",* | *[,\ *]".${domain%.}",*) return 1 ;; esac

@@ -390,7 +390,8 @@ fn hooks_do_not_wait_for_a_name_server_that_a_proxy_makes_unnecessary() {
         let before = lab.origin.requests(path).len();
         lab.client.sh(&format!(
             "rm -f /run/imirror-client/dns-*
-             RES_OPTIONS=attempts:2 http_proxy=http://127.0.0.1:9 no_proxy=localhost,example.org timeout 50 {command}"
+             export http_proxy=http://127.0.0.1:9 https_proxy=http://127.0.0.1:9
+             RES_OPTIONS=attempts:2 no_proxy=localhost,example.org timeout 50 {command}"
         ));
         assert!(lab.origin.requests(path).len() > before, "{command}");
     }
