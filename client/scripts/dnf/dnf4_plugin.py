@@ -54,6 +54,7 @@ class Imirror(dnf.Plugin):
         """Runs after dnf has read the repositories and applied the command-line options."""
         self.handled: 'set[str]' = set()
         self.url_changes: 'dict[str, list[tuple[str, Any, str]]]' = {}
+        self.usernames: 'dict[str, str]' = {}
         with contextlib.suppress(AttributeError):
             if 'IMIRROR_CHECK' in os.environ:
                 # By then, all other plugins have changed the repositories.
@@ -104,10 +105,17 @@ class Imirror(dnf.Plugin):
         libdnf.repo.PackageTarget.__init__ = create_download
         libdnf.repo.Repo.setHttpHeaders(repo._repo, headers)
 
+    def release_new_logins(self) -> None:
+        """Takes the node away from the repositories to which another plugin has since given a login."""
+        for repo in self.base.repos.iter_enabled():
+            if repo.id in self.url_changes and repo.username != self.usernames[repo.id]:
+                self.set_headers(repo, list(getattr(repo, 'get_http_headers', tuple)()))
+
     def redirect_repositories(self, stage: str) -> None:
         """Redirects the enabled repositories that no earlier call has handled."""
         try:
             conf = self.base.conf
+            self.release_new_logins()
             repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in self.handled}
             if self.handled and not repos or conf.cacheonly or not os.access(PROGRAM, os.X_OK):
                 return
@@ -131,6 +139,7 @@ class Imirror(dnf.Plugin):
                     os.environ[key] = value
                 else:
                     self.change(repos[repo_id], key, value)
+                    self.usernames[repo_id] = repos[repo_id].username
             if 'IMIRROR_CHECK' in os.environ:
                 print('imirror: done', file=sys.stderr)
         except Exception:

@@ -483,6 +483,20 @@ fn header_from_a_dnf_plugin_never_reaches_the_node() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn password_that_a_dnf_plugin_sets_after_loading_never_reaches_the_node() {
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    let plugin = "import dnf\nclass Login(dnf.Plugin):\n name = 'login'\n def sack(self):\n  \
+                  repo = self.base.repos['lab1']\n  repo.username, repo.password = 'ann', 'secret'\n";
+    std::fs::write(lab.client.path("/usr/lib/python3/dist-packages/dnf-plugins/login.py"), plugin).unwrap();
+    assert!(!lab.bypasses_node("--repo=lab1 --setopt=lab1.gpgcheck=0 install --downloadonly imirror-hello"));
+    let requests = lab.origin.requests("/Packages/imirror-hello-1.0-1.noarch.rpm");
+    let headers: Vec<_> =
+        requests.iter().map(|seen| ["authorization", "via"].map(|name| seen.headers.contains_key(name))).collect();
+    assert_eq!(headers, [[true, false]]);
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf5_bypasses_the_cache_if_a_plugin_can_add_headers() {
     let lab = DnfFixture::new(ClientDistribution::Today);
     assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1"));
