@@ -70,7 +70,12 @@ class Imirror(dnf.Plugin):
         def wrapper(*arguments: Any, **options: Any) -> Any:
             if options.get('load_available_repos', True):
                 self.redirect_repositories(stage)
-            return method(*arguments, **options)
+            try:
+                return method(*arguments, **options)
+            except dnf.exceptions.RepoError:
+                # The repositories before the failed one can have loaded old copies.
+                self.sack()
+                raise
 
         setattr(self.base, name, wrapper)
 
