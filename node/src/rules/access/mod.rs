@@ -353,8 +353,8 @@ impl AccessRules {
             return Ok(());
         }
         Err(format!(
-            "{host} has an internal address, and the request is not for a repository's file (to permit it, add \
-             \"{address}\" to `[upstream] allow` on the node)"
+            "{host} has an internal address, and the request is not for a repository's file that the node recognises (to \
+             permit it, add \"{address}\" to `[upstream] allow` on the node)"
         ))
     }
 
