@@ -159,8 +159,13 @@ impl UpstreamComponents {
         let host_limits = Arc::new(limits);
 
         let client = Arc::new(UpstreamClient::new(host_health.clone(), transport.clone(), host_limits.clone(), clock));
-        let uplink_checks =
-            Arc::new(UplinkChecks::new(routes.clone(), host_health.clone(), connector.clone(), client.clone()));
+        let uplink_checks = Arc::new(UplinkChecks::new(
+            routes.clone(),
+            host_health.clone(),
+            connector.clone(),
+            transport.clone(),
+            client.clone(),
+        ));
         tasks::spawn(
             "probe the hosts that are down",
             probe_down_hosts(down_hosts, host_health.clone(), client.clone()),

@@ -80,6 +80,7 @@ pub struct HttpTransport {
     /// Maximum size of one read from upstream: [`BYTES_PER_READ_MAX`], or less under a rate limit so that data arrives
     /// evenly.
     read_max: usize,
+    latest_tunnel: Mutex<Option<(Admitted, HeaderMap)>>,
 }
 
 impl HttpTransport {
@@ -107,6 +108,7 @@ impl HttpTransport {
             rate_limiter: Arc::new(RateLimiter::new(rate_limit)),
             detour_rate_limiter: Arc::new(RateLimiter::new(rate_limit)),
             read_max,
+            latest_tunnel: Mutex::default(),
         }
     }
 
@@ -520,7 +522,13 @@ impl HttpTransport {
         let detour = Some(Detour { host, port, purpose: DetourPurpose::Tunnel, access, requester, timeout });
         let opened = self.detours.own_route_or_detour(detour, is_late, own, |it| ready(Ok(it)).boxed(), |_| false);
         let Connection { stream, hop } = opened.await?.into_inner();
+        *self.latest_tunnel.lock() = Some((admitted.clone(), loop_headers.clone()));
         Ok((stream, hop))
+    }
+
+    /// Returns the arguments of the last successful call of [`Self::open_tunnel`].
+    pub(super) fn latest_tunnel(&self) -> Option<(Admitted, HeaderMap)> {
+        self.latest_tunnel.lock().clone()
     }
 
     async fn open_own_tunnel(

@@ -227,6 +227,21 @@ fn stale_metadata_of_the_only_host_is_served_until_another_host_works() {
 }
 
 #[test]
+fn stale_metadata_of_the_only_host_is_withheld_while_a_tunnel_works() {
+    let [dead, list_server] = [(); 2].map(|()| Origin::start());
+    let address = list_server.address();
+    let port = address.rsplit(':').next().unwrap();
+    let config = format!("[clients]\nconnect_hosts = ['127.0.0.1']\nconnect_ports = [{port}]");
+    let node = start_node_with_unreachable_mirror(&dead, &config);
+    let mut tunnel = Connection::open(&node.address());
+    tunnel.send(&format!("CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n\r\n"));
+    assert_eq!(tunnel.read_response(true).unwrap().status, 200);
+    assert_eq!(statuses_of_metadata(&node, &dead), [502, 502]);
+    list_server.stop_listening();
+    assert_eq!(statuses_of_metadata(&node, &dead), [200, 200]);
+}
+
+#[test]
 fn stale_metadata_of_the_only_host_ends_after_its_period_despite_a_restart() {
     let mirror = Origin::start();
     let mut node = start_node_with_unreachable_mirror(&mirror, "");

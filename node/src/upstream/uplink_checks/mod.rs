@@ -25,6 +25,7 @@ use super::host_health::HostHealth;
 use super::limits::requester::Requester;
 use super::request::{Request, host_and_port};
 use super::routes::Routes;
+use super::transport::HttpTransport;
 use crate::config;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -59,6 +60,7 @@ pub struct UplinkChecks {
     host_health: Arc<HostHealth>,
     /// Tests the parent proxy itself.
     connector: Arc<Connector>,
+    transport: Arc<HttpTransport>,
     upstreams: Arc<UpstreamClient>,
     /// The running probes of `is_reachable`, by host and port. Concurrent callers share one probe.
     reachability_probes: Arc<Mutex<HashMap<String, ReachabilityProbe>>>,
@@ -71,9 +73,10 @@ impl UplinkChecks {
         routes: Arc<Routes>,
         host_health: Arc<HostHealth>,
         connector: Arc<Connector>,
+        transport: Arc<HttpTransport>,
         upstreams: Arc<UpstreamClient>,
     ) -> Self {
-        Self { routes, host_health, connector, upstreams, reachability_probes: Arc::default() }
+        Self { routes, host_health, connector, transport, upstreams, reachability_probes: Arc::default() }
     }
 
     /// Returns whether this URL's host is reachable. Sends a HEAD request unless the host has recently responded or
@@ -171,7 +174,13 @@ impl UplinkChecks {
         let deadline = Instant::now() + PROBE_TIMEOUT;
         // A probe of the only host would be a further request to a mirror that may merely be slow.
         if others.is_empty() {
-            return if self.lacks_route_to(failed, deadline).await { UplinkState::Down } else { UplinkState::Unknown };
+            return if self.lacks_route_to(failed, deadline).await {
+                UplinkState::Down
+            } else if Box::pin(self.reaches_server_of_latest_tunnel(failed, deadline)).await {
+                UplinkState::Up
+            } else {
+                UplinkState::Unknown
+            };
         }
         others.sort_by_cached_key(|(url, _)| self.is_server_down(url));
         let probed = others.into_iter().take(PROBED_SERVERS_MAX).chain([(failed, failed_admission.clone())]);
@@ -229,18 +238,27 @@ impl UplinkChecks {
         let probe =
             tasks::spawn("probe the uplink", reaches_server(self.upstreams.clone(), url.clone(), admitted, has_proxy));
         let Ok(Ok(true)) = timeout_at(deadline, probe).await else { return Some(false) };
-        // A host in `no_proxy` is reached without the parent proxy, so it shows nothing about that proxy's uplink.
-        if self.routes.uses_parent_proxy(failed) && !has_proxy {
-            return None;
-        }
-        if self.is_internal(url, deadline).await && !self.is_internal(failed, deadline).await {
-            return None;
-        }
-        Some(true)
+        self.shares_uplink(url.host(), failed, deadline).await.then_some(true)
     }
 
-    async fn is_internal(&self, url: &Url, deadline: Instant) -> bool {
-        let addresses = timeout_at(deadline, self.routes.resolved_addresses(url.host())).await.unwrap_or_default();
+    /// dnf fetches its mirror list through a tunnel just before its metadata, and the list's server is no known mirror.
+    async fn reaches_server_of_latest_tunnel(&self, failed: &Url, deadline: Instant) -> bool {
+        let Some((admitted, loop_headers)) = self.transport.latest_tunnel() else { return false };
+        let tunnel = self.transport.open_tunnel(&admitted, &loop_headers, PROBE_TIMEOUT);
+        matches!(timeout_at(deadline, tunnel).await, Ok(Ok(_)))
+            && self.shares_uplink(&admitted.facts().host, failed, deadline).await
+    }
+
+    /// Returns whether `host` is beyond the parent proxy and the site's network, if the server of `failed` is.
+    async fn shares_uplink(&self, host: &str, failed: &Url, deadline: Instant) -> bool {
+        if self.routes.uses_parent_proxy(failed) && self.routes.parent_proxy_for(host).is_none() {
+            return false;
+        }
+        !self.is_internal(host, deadline).await || self.is_internal(failed.host(), deadline).await
+    }
+
+    async fn is_internal(&self, host: &str, deadline: Instant) -> bool {
+        let addresses = timeout_at(deadline, self.routes.resolved_addresses(host)).await.unwrap_or_default();
         addresses.into_iter().any(is_private_address)
     }
 
