@@ -230,7 +230,7 @@ fn server_with_peers_reports_its_dead_parent_proxy() {
     let addresses = [reserve_loopback_port(), reserve_loopback_port()];
     let site = [0, 1].map(|index| {
         let node = configure_site_node(index, &addresses, &[], "");
-        let mut node = node.with_env_var("IMIRROR_UPSTREAM_PROXY", &format!("http://{proxy}"));
+        let mut node = node.with_env_var("IMIRROR_UPSTREAM_PROXY", format!("http://{proxy}"));
         node.run();
         node
     });
