@@ -145,14 +145,15 @@ fn early_download_of_an_update_reaches_the_run_that_its_user_agent_names() {
 #[test]
 fn signature_is_requested_as_soon_as_a_run_has_its_database() {
     const SIGNATURE_PATH: &str = "/core/core.db.sig";
-    for status in [404, 403] {
+    // A run keeps the 404 for an optional file, whereas any other repetition is a retry.
+    for (status, requests_after_repetition) in [(404, 1), (403, 2)] {
         let lab = Fixture::new();
         lab.mirror.put(SIGNATURE_PATH, Page::new(Vec::new()).with_status(status));
         let requests = || lab.mirror.requests(SIGNATURE_PATH).len();
         assert_eq!(lab.get("live/command-1", DATABASE_PATH).status, 200);
         lab.node.wait_for(|| requests() == 1);
         assert_eq!((lab.get("live/command-1", SIGNATURE_PATH).status, requests()), (status, 1));
-        assert_eq!((lab.get("live/command-1", SIGNATURE_PATH).status, requests()), (status, 2));
+        assert_eq!((lab.get("live/command-1", SIGNATURE_PATH).status, requests()), (status, requests_after_repetition));
     }
 }
 
