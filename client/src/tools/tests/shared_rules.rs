@@ -97,7 +97,7 @@ fn all_languages_agree_on_exclusions() {
     let rule = |url: &str| Exclusions::parse(list).covers("", url);
     machine.assert_shell_agrees("HERE=.; is_excluded \"$input\"", &urls, rule);
     let condition = "($node, $node_transport, $configuration) = ('node:1', 1, '');
-        $is_dns_silent = 1;
+        no warnings; *look_up_host = sub { q{} };
         @exclusions = split ' ', read_file('exclusions');
         ((route_request($input, ''))[1] // '') =~ /excluded/";
     machine.assert_perl_agrees(condition, &urls, rule);
