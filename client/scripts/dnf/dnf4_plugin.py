@@ -70,12 +70,7 @@ class Imirror(dnf.Plugin):
         def wrapper(*arguments: Any, **options: Any) -> Any:
             if options.get('load_available_repos', True):
                 self.redirect_repositories(stage)
-            try:
-                return method(*arguments, **options)
-            except dnf.exceptions.RepoError:
-                # The repositories before the failed one can have loaded old copies.
-                self.sack()
-                raise
+            return method(*arguments, **options)
 
         setattr(self.base, name, wrapper)
 
