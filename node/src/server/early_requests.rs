@@ -145,7 +145,8 @@ impl<T: Send + 'static> EarlyRequests<T> {
         };
         // The timer that removes the entry stops while the machine sleeps.
         let is_current = now.since(entry.requested_at) < LIFETIME;
-        entry.response.take().filter(|_| is_current)
+        let response = entry.response.take();
+        if is_current { response } else { None }
     }
 
     /// Sets a response aside again, for the rest of its lifetime.

@@ -145,7 +145,7 @@ fn early_download_of_an_update_reaches_the_run_that_its_user_agent_names() {
 #[test]
 fn signature_is_requested_as_soon_as_a_run_has_its_database() {
     const SIGNATURE_PATH: &str = "/core/core.db.sig";
-    // A run keeps the 404 for an optional file, whereas any other repetition is a retry.
+    // The node reuses a 404 for a signature during one command, but asks the mirror again after a 403.
     for (status, requests_after_repetition) in [(404, 1), (403, 2)] {
         let lab = Fixture::new();
         lab.mirror.put(SIGNATURE_PATH, Page::new(Vec::new()).with_status(status));

@@ -190,7 +190,7 @@ fn parent_proxy_that_is_slow_to_refuse_a_tunnel_is_not_evaded() {
     std::thread::spawn(move || {
         for mut connection in proxy.incoming().flatten() {
             std::thread::spawn(move || {
-                // This is longer than a connection may take before another server is asked.
+                // The proxy must refuse later than the node would turn to a peer.
                 std::thread::sleep(Duration::from_secs(4));
                 let _ = connection.write_all(b"HTTP/1.1 500 Denied\r\n\r\n");
                 let _ = std::io::copy(&mut connection, &mut std::io::sink());

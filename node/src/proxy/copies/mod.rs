@@ -124,7 +124,9 @@ impl CopyFinder {
             return Ok(response);
         }
         let checked_at = self.store.entry_insertion_count();
-        let download = self.running_download(request, needed).await.filter(|_| accepts_earlier_confirmation);
+        // This also waits until a finished download is stored, so that every request finds that copy below.
+        let running = self.running_download(request, needed).await;
+        let download = if accepts_earlier_confirmation { running } else { None };
         let cached = match self.open_usable_copy(request, needed).await {
             Some((stored, Some(permit))) if accepts_earlier_confirmation => {
                 return Ok(self.responder.respond_from_cache(request, stored, permit, Outcome::Hit));
