@@ -142,7 +142,8 @@ async fn requests_that_a_parent_proxy_forwards_are_not_pipelined() {
     let chunked = |body| format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\n{body}\r\n0\r\n\r\n");
     let script = [Respond(OK_RESPONSE)].into_iter().chain(FILES.map(|body| Respond(chunked(body).leak())));
     let parent = ScriptedServer::start(vec![script.collect()]).await;
-    let url = Url::parse("http://example.org/").unwrap();
+    // The script needs the requests in order, and concurrent lookups of a name would end in any order.
+    let url = Url::parse("http://192.0.2.1/").unwrap();
     let upstream = prepared_client(parent.as_parent_proxy(None), url.clone()).await;
     assert_eq!(fetch_files(&upstream, &url).await, FILES);
     assert_eq!((parent.accepted_connection_count(), parent.received_requests().len()), (1, 4));
