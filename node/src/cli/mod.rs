@@ -273,7 +273,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             print_config_warnings(&loaded);
             let findings = doctor::run_checks_as_caller(&loaded);
             print_text_or_json(&findings, output, |findings| {
-                tables::wrap_lines(&doctor::format_findings(findings), terminal_width(), doctor::TEXT_COLUMN)
+                screen::wrap_lines(&doctor::format_findings(findings), terminal_width(), doctor::TEXT_COLUMN)
             })?;
             let has_warning =
                 !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.describe_problem().is_some());

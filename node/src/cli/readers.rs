@@ -95,7 +95,7 @@ pub(super) fn socket_for_read_only_command(
 
 pub(super) fn show_nodes(socket: &Path, output: OutputFormat) -> anyhow::Result<()> {
     let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())?;
-    print_text_or_json(&status.site, output, |site| tables::format_nodes(site, terminal_width()))
+    print_text_or_json(&status.site, output, |_| tables::format_nodes(&status, Clock::system().now(), terminal_width()))
 }
 
 pub(super) fn show_clients(socket: &Path, query: &ClientQuery, output: OutputFormat) -> anyhow::Result<()> {
@@ -105,7 +105,7 @@ pub(super) fn show_clients(socket: &Path, query: &ClientQuery, output: OutputFor
     if let Some(client) = query.only_match(&found) {
         found.activity = request_node_api(socket, "GET", &Endpoint::ClientActivity.with_query(&client.to_string()))?;
     }
-    print_text_or_json(&found, output, |found| tables::format_clients(found, now, terminal_width()))
+    print_text_or_json(&found, output, |found| tables::format_clients(&status, found, now, terminal_width()))
 }
 
 pub(super) fn remove_client(socket: &Path, client: &str, output: OutputFormat) -> anyhow::Result<ExitCode> {

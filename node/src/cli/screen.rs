@@ -4,9 +4,8 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use unicode_truncate::UnicodeTruncateStr;
+use unicode_width::UnicodeWidthStr;
 
-use super::tables::wrap_lines;
 use crate::config::{DisplayedSetting, LoadedConfig};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
@@ -15,6 +14,7 @@ use crate::telemetry::status::{
 };
 pub(super) use crate::telemetry::text::format_bytes;
 use crate::telemetry::text::replace_control_characters;
+pub(super) use crate::web::web_ui::table::text::truncate;
 
 fn format_download(download: &DownloadProgress) -> String {
     let done = match download.total {
@@ -215,16 +215,25 @@ pub(super) fn format_percent(fraction: Option<f64>) -> String {
     fraction.map_or_else(|| "-".into(), |fraction| format!("{:.0} %", fraction * 100.0))
 }
 
-/// Returns the number of terminal columns that `text` takes. Chinese and Japanese characters take two.
-pub(super) fn text_width(text: &str) -> usize {
-    ratatui::text::Span::raw(text).width()
-}
-
-/// Truncates `text` to `width` columns, ending it with `..` if anything was removed.
-pub(super) fn truncate(text: &str, width: usize) -> String {
-    if text_width(text) <= width {
-        return text.to_owned();
+/// Wraps each line at `width`, and indents the continuation lines. A command in backticks stays on one line.
+pub(super) fn wrap_lines(text: &str, width: usize, indent: usize) -> String {
+    let mut wrapped = String::new();
+    for line in text.lines() {
+        let mut column = 0;
+        let mut is_in_command = false;
+        let ends_word = |c: char| {
+            is_in_command ^= c == '`';
+            c == ' ' && !is_in_command
+        };
+        for word in line.split_inclusive(ends_word) {
+            if column > indent && column + word.trim_end().width() > width {
+                wrapped = format!("{}\n{:indent$}", wrapped.trim_end(), "");
+                column = indent;
+            }
+            wrapped += word;
+            column += word.width();
+        }
+        wrapped.push('\n');
     }
-    let (start, _) = text.unicode_truncate(width.saturating_sub(2));
-    if start.is_empty() { String::new() } else { format!("{start}..") }
+    wrapped
 }

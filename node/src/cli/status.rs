@@ -14,6 +14,7 @@ use crate::telemetry::status::{
 };
 use crate::telemetry::text::{format_minutes_ago, replace_control_characters, shorten_for_display};
 use crate::web::setup;
+use crate::web::web_ui::describe_upstreams;
 
 /// The width of the label column.
 const LABEL_COLUMN_WIDTH: usize = 12;
@@ -313,14 +314,7 @@ fn format_repository(repo: &RepositoryStatus, cached_files: Option<&FileListing>
     } else {
         format!("package index not read yet{age}")
     };
-    let from = match (&repo.metalink, repo.upstreams.as_slice()) {
-        (Some(metalink), mirrors) => {
-            format!("  from {} listed by {metalink}", pluralise(mirrors.len() as u64, "mirror"))
-        }
-        (None, []) => String::new(),
-        (None, [only]) => format!("  from {only}"),
-        (None, [first, rest @ ..]) => format!("  from {first} and {} more", rest.len()),
-    };
+    let from = describe_upstreams(repo).map(|upstreams| format!("  from {upstreams}")).unwrap_or_default();
     format!("{}  {packages}{from}", repo.name)
 }
 

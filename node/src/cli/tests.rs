@@ -210,19 +210,20 @@ fn client_config_validates_the_node_address() {
 
 #[test]
 fn node_table_aligns_its_columns() {
-    let mut site = Status::example().site;
+    let mut status = Status::example();
+    let site = &mut status.site;
     let mut other = site.nodes[0].clone();
     other.name = "a-longer-name".into();
     other.address = "[2001:db8::7]:3142".into();
     other.state = "draining".into();
     other.round_trip_ms = Some(0.42);
     site.nodes.push(other);
-    insta::assert_snapshot!(tables::format_nodes(&site, usize::MAX), @r##"
+    insta::assert_snapshot!(tables::format_nodes(&status, NOW, usize::MAX), @r##"
 site b1946ac92492d234
 
-NODE           ADDRESS             STATE     VERSION  ZONE  WEIGHT  INTERFACE  OBJECTS  STORED    LOAD  RTT     ID
-lab1           192.0.2.1:3142      alive     older    -     -       -          4711     12.0 GiB  25 %  -       b1946ac92492d234
-a-longer-name  [2001:db8::7]:3142  draining  older    -     -       -          4711     12.0 GiB  25 %  0.4 ms  b1946ac92492d234
+NODE           ADDRESS             STATE     VERSION  ZONE    CACHED  LOAD  ROUND TRIP  OBJECTS  WEIGHT  INTERFACE  ID
+a-longer-name  [2001:db8::7]:3142  draining  -        -     12.0 GiB  25 %      0.4 ms    4,711       -          -  b1946ac92492d234
+lab1           192.0.2.1:3142      alive     -        -     12.0 GiB  25 %           -    4,711       -          -  b1946ac92492d234
 "##);
 }
 

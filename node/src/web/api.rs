@@ -85,7 +85,7 @@ pub(crate) async fn serve_authorised_request(
             let sizes = if page.has_repository_sizes() { backend.repository_sizes().await } else { BTreeMap::new() };
             let filter = if page.has_traffic_chart() { ActivityFilter::parse(query) } else { ActivityFilter::NONE };
             html_response(with_site_snapshot(backend, visibility, |snapshot| {
-                page.render(&SiteSnapshot { repository_sizes: &sizes, filter: &filter, ..*snapshot }, traffic)
+                page.render(&SiteSnapshot { repository_sizes: Some(&sizes), filter: &filter, ..*snapshot }, traffic)
             }))
         }
         Endpoint::SetupPage => {

@@ -324,7 +324,7 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
     assert!(output_of(&node, &["clients"]).contains("No clients have used this node yet"));
     origin.put("/p_1.deb", Page::new(pseudo_random_bytes(1, 2048)));
     (0..2).for_each(|_| assert_eq!(node.get(&origin.url("/p_1.deb")).status, 200));
-    node.wait_for(|| output_of(&node, &["clients"]).contains("2         4.0 KiB   2.0 KiB  lab1"));
+    node.wait_for(|| output_of(&node, &["clients"]).contains(" 2   4.0 KiB  2.0 KiB         50 %"));
     node.wait_for(|| output_of(&node, &["clients"]).contains("127.0.0.1  localhost"));
     // The client is still listed after a restart with a configuration that no longer permits it.
     node.stop();
@@ -333,7 +333,7 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
     std::fs::write(&config, text).unwrap();
     node.run();
     let output = output_of(&node, &["clients"]);
-    assert!(output.contains("4.0 KiB   2.0 KiB  lab1") && output.contains("refused"), "{output}");
+    assert!(output.contains("4.0 KiB  2.0 KiB") && output.contains("refused"), "{output}");
     assert!(output.contains("allow = [\"192.0.2.0/24\", \"127.0.0.1\"]"), "{output}");
     let refused = node.get(&origin.url("/p_1.deb"));
     assert!(refused.status == 403 && String::from_utf8_lossy(&refused.body).contains("\"127.0.0.1\"]"), "{refused:?}");

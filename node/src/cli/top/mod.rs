@@ -3,15 +3,18 @@
 
 mod draw;
 mod model;
-mod sheet;
+mod panels;
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
 use crossterm::event::{Event, EventStream};
+use crossterm::style::Print;
+use crossterm::terminal::{self, Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen};
+use crossterm::{cursor, execute, queue};
 use futures_util::StreamExt;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
@@ -48,19 +51,22 @@ pub(super) fn run(socket: &Path) -> anyhow::Result<ExitCode> {
 
 async fn run_event_loop(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
     let mut signals = TerminationSignals::new()?;
+    restore_terminal_before_panic_messages();
     let mut screen = FullScreenGuard::open()?;
     let mut events = EventStream::new();
     let mut tick = tokio::time::interval(STATUS_POLL_INTERVAL);
     let clock = Clock::system();
     let mut model = ViewState::default();
-    let mut poll = Some(start_status_poll(&socket, model.chart_time_span()));
+    let mut poll = Some(start_status_poll(&socket, model.span));
     loop {
-        screen.0.draw(|frame| draw::draw(frame, &model, clock.now(), theme)).context("cannot draw on the terminal")?;
+        let (width, height) = terminal::size().context("cannot get the size of the terminal")?;
+        let lines = draw::draw(&model, clock.now(), theme, width.into(), height.into());
+        screen.show(lines).context("cannot draw on the terminal")?;
         tokio::select! {
             event = events.next() => match event {
                 Some(Ok(Event::Key(key))) => match model.handle_key(key) {
                     KeyAction::None => {}
-                    KeyAction::Poll => poll = poll.or_else(|| Some(start_status_poll(&socket, model.chart_time_span()))),
+                    KeyAction::Poll => poll = poll.or_else(|| Some(start_status_poll(&socket, model.span))),
                     KeyAction::Quit => return Ok(ExitCode::SUCCESS),
                     KeyAction::Suspend => {
                         drop(screen);
@@ -68,33 +74,66 @@ async fn run_event_loop(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCod
                         screen = FullScreenGuard::open()?;
                     }
                 },
-                // Other events, such as a resize, only need the redraw at the top of the loop.
+                Some(Ok(Event::Resize(..))) => screen.shown_lines.clear(),
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Err(error).context("cannot read keyboard input"),
                 None => return Ok(ExitCode::SUCCESS),
             },
             response = wait_for_poll_result(&mut poll) => model.apply_poll_result(response, clock.now()),
-            _ = tick.tick() => poll = poll.or_else(|| Some(start_status_poll(&socket, model.chart_time_span()))),
+            _ = tick.tick() => poll = poll.or_else(|| Some(start_status_poll(&socket, model.span))),
             code = signals.wait() => return Ok(code),
         }
     }
 }
 
 /// Holds the terminal in full-screen mode. The terminal is restored when the guard is dropped, which covers signals and
-/// errors. A panic restores the terminal before its message is printed.
-struct FullScreenGuard(ratatui::DefaultTerminal);
+/// errors.
+struct FullScreenGuard {
+    shown_lines: Vec<String>,
+}
 
 impl FullScreenGuard {
     fn open() -> anyhow::Result<Self> {
-        Ok(Self(ratatui::try_init().context("cannot initialise the terminal")?))
+        let screen = Self { shown_lines: Vec::new() };
+        terminal::enable_raw_mode()
+            .and_then(|()| execute!(io::stdout(), EnterAlternateScreen, cursor::Hide))
+            .context("cannot initialise the terminal")?;
+        Ok(screen)
+    }
+
+    /// Writes only the lines that have changed, so that the others do not flicker.
+    fn show(&mut self, lines: Vec<String>) -> io::Result<()> {
+        let mut output = Vec::new();
+        for (line, row) in lines.iter().zip(0u16..) {
+            if self.shown_lines.get(usize::from(row)) != Some(line) {
+                queue!(output, cursor::MoveTo(0, row), Clear(ClearType::CurrentLine), Print(line))?;
+            }
+        }
+        self.shown_lines = lines;
+        io::stdout().write_all(&output)?;
+        io::stdout().flush()
     }
 }
 
 impl Drop for FullScreenGuard {
     fn drop(&mut self) {
-        // Ignore errors, because a terminal that has been closed does not need to be restored.
-        let _ = ratatui::try_restore();
+        restore_terminal();
     }
+}
+
+/// Ignores errors, because a terminal that has been closed does not need to be restored.
+fn restore_terminal() {
+    let _ = terminal::disable_raw_mode();
+    let _ = execute!(io::stdout(), LeaveAlternateScreen, cursor::Show);
+}
+
+/// A message that is printed in full-screen mode would disappear with the screen.
+fn restore_terminal_before_panic_messages() {
+    let print_message = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        restore_terminal();
+        print_message(panic);
+    }));
 }
 
 /// Catches the termination signals, whose default action would exit without restoring the terminal.

@@ -1,12 +1,16 @@
 //! The state machine of `imirror top`. It holds the latest data from the node and the user's selection, and is updated
 //! by key presses and responses.
 
+use std::cmp::Reverse;
+
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
-use super::sheet::PanelTable;
+use super::panels::PANELS;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries};
 use crate::telemetry::status::{Health, Status};
+use crate::web::web_ui::SiteSnapshot;
+use crate::web::web_ui::table::Table;
 
 /// The status, health and traffic history that `imirror top` received in one poll of the node.
 #[derive(Debug, Clone)]
@@ -16,48 +20,6 @@ pub(super) struct StatusSnapshot {
     /// The time range of the traffic history in the `series` field.
     pub(super) span: ChartTimeSpan,
     pub(super) series: TrafficRateSeries,
-}
-
-/// A tab of `imirror top`, such as nodes or downloads, with its own table. The selected panel is displayed above the
-/// others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Panel {
-    Nodes,
-    Downloads,
-    Popular,
-    Repositories,
-    Prefetcher,
-    Errors,
-    Clients,
-}
-
-impl Panel {
-    pub(super) const ALL: [Self; 7] = [
-        Self::Nodes,
-        Self::Downloads,
-        Self::Popular,
-        Self::Repositories,
-        Self::Prefetcher,
-        Self::Errors,
-        Self::Clients,
-    ];
-
-    pub(super) fn title(self) -> &'static str {
-        match self {
-            Self::Nodes => "Nodes",
-            Self::Downloads => "Downloads",
-            Self::Popular => "Popular",
-            Self::Repositories => "Repos",
-            Self::Prefetcher => "Prefetch",
-            Self::Errors => "Errors",
-            Self::Clients => "Clients",
-        }
-    }
-
-    fn step_wrapping(self, offset: isize) -> Self {
-        let panels = Self::ALL.len() as isize;
-        Self::ALL[(self as isize + offset).rem_euclid(panels) as usize]
-    }
 }
 
 /// The sort order and the selected row of a panel.
@@ -73,11 +35,14 @@ pub(super) struct PanelState {
 #[derive(Debug, Clone)]
 pub(super) struct ViewState {
     pub(super) latest: Option<StatusSnapshot>,
+    polled_at: Timestamp,
     /// The time at which the node stopped responding, and the latest error message. `None` while the node responds.
     pub(super) outage: Option<(Timestamp, String)>,
-    pub(super) panel: Panel,
-    panel_states: [PanelState; Panel::ALL.len()],
-    span: ChartTimeSpan,
+    /// The index in [`PANELS`] of the selected panel, which is displayed above the others.
+    pub(super) panel: usize,
+    pub(super) panel_states: [PanelState; PANELS.len()],
+    /// The time range that the user has selected for the chart.
+    pub(super) span: ChartTimeSpan,
     pub(super) shows_help: bool,
 }
 
@@ -97,8 +62,9 @@ impl Default for ViewState {
     fn default() -> Self {
         Self {
             latest: None,
+            polled_at: Timestamp::default(),
             outage: None,
-            panel: Panel::Nodes,
+            panel: 0,
             panel_states: Default::default(),
             span: ChartTimeSpan::Hour,
             shows_help: false,
@@ -119,7 +85,8 @@ impl ViewState {
                 self.outage = Some((since, format!("{error:#}")));
             }
         }
-        self.clamp_selection();
+        self.polled_at = now;
+        self.move_selection(0);
     }
 
     pub(super) fn handle_key(&mut self, key: KeyEvent) -> KeyAction {
@@ -135,17 +102,17 @@ impl ViewState {
             _ if self.shows_help => self.shows_help = false,
             KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
             KeyCode::Char('?' | 'h') | KeyCode::F(1) => self.shows_help = true,
-            KeyCode::Tab | KeyCode::Right => self.panel = self.panel.step_wrapping(1),
-            KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.step_wrapping(-1),
-            KeyCode::Char(digit @ '1'..='7') => self.panel = Panel::ALL[digit as usize - '1' as usize],
+            KeyCode::Tab | KeyCode::Right => self.panel = (self.panel + 1) % PANELS.len(),
+            KeyCode::BackTab | KeyCode::Left => self.panel = (self.panel + PANELS.len() - 1) % PANELS.len(),
+            KeyCode::Char(digit @ '1'..='7') => self.panel = digit as usize - '1' as usize,
             KeyCode::Up | KeyCode::Char('k') => self.move_selection(-1),
             KeyCode::Down | KeyCode::Char('j') => self.move_selection(1),
             KeyCode::PageUp => self.move_selection(-10),
             KeyCode::PageDown => self.move_selection(10),
-            KeyCode::Home => self.selected_panel_state_mut().row = 0,
+            KeyCode::Home => self.panel_states[self.panel].row = 0,
             KeyCode::End => self.move_selection(isize::MAX),
             KeyCode::Char('s') => self.sort_by_next_column(),
-            KeyCode::Char('r') => self.selected_panel_state_mut().is_reversed ^= true,
+            KeyCode::Char('r') => self.panel_states[self.panel].is_reversed ^= true,
             KeyCode::Char('t') => {
                 self.span = match self.span {
                     ChartTimeSpan::Hour => ChartTimeSpan::Days,
@@ -159,46 +126,35 @@ impl ViewState {
         KeyAction::None
     }
 
-    /// Returns the time range that the user has selected for the chart.
-    pub(super) fn chart_time_span(&self) -> ChartTimeSpan {
-        self.span
-    }
-
-    pub(super) fn panel_state(&self, panel: Panel) -> PanelState {
-        self.panel_states[panel as usize]
-    }
-
-    fn selected_panel_state_mut(&mut self) -> &mut PanelState {
-        &mut self.panel_states[self.panel as usize]
+    /// Returns a panel's table in the selected order, or `None` before the node's first response.
+    pub(super) fn table(&self, panel: usize, now: Timestamp) -> Option<Table> {
+        let latest = self.latest.as_ref()?;
+        let mut table = (PANELS[panel].table)(&SiteSnapshot::new(&latest.status, &latest.health, &[], now));
+        let state = self.panel_states[panel];
+        // Some columns disappear with the last peer.
+        if let Some(column) = state.sort.filter(|column| *column < table.columns.len()) {
+            // Numbers descend and text ascends. Rows with equal keys keep their default order.
+            table.rows.sort_by_cached_key(|row| (Reverse(row[column].value), row[column].text.clone()));
+        }
+        if state.is_reversed {
+            table.rows.reverse();
+        }
+        Some(table)
     }
 
     fn sort_by_next_column(&mut self) {
-        let columns = PanelTable::column_count(self.panel);
-        let state = self.selected_panel_state_mut();
+        let Some(table) = self.table(self.panel, self.polled_at) else { return };
+        let state = &mut self.panel_states[self.panel];
+        let next = state.sort.map_or(0, |column| column + 1);
+        state.sort = (next < table.columns.len()).then_some(next);
         state.is_reversed = false;
-        state.sort = match state.sort {
-            None => (columns > 0).then_some(0),
-            Some(column) => Some(column + 1).filter(|next| *next < columns),
-        };
     }
 
     fn move_selection(&mut self, offset: isize) {
-        let rows = self.selected_panel_row_count();
-        let state = self.selected_panel_state_mut();
-        state.row = state.row.saturating_add_signed(offset).min(rows.saturating_sub(1));
-    }
-
-    /// Clamps the selected row of every panel, because rows can disappear between polls.
-    fn clamp_selection(&mut self) {
-        let panel = self.panel;
-        for each in Panel::ALL {
-            self.panel = each;
-            self.move_selection(0);
-        }
-        self.panel = panel;
-    }
-
-    fn selected_panel_row_count(&self) -> usize {
-        self.latest.as_ref().map_or(0, |snapshot| PanelTable::row_count(self.panel, snapshot))
+        let Some(table) = self.table(self.panel, self.polled_at) else { return };
+        let last = table.rows.len().saturating_sub(1);
+        let state = &mut self.panel_states[self.panel];
+        // Rows can have disappeared since the selection was made.
+        state.row = state.row.min(last).saturating_add_signed(offset).min(last);
     }
 }

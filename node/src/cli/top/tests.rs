@@ -1,15 +1,12 @@
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use proptest::prelude::*;
-use ratatui::Terminal;
-use ratatui::backend::TestBackend;
-use ratatui::style::Color;
 
 use super::draw::{Theme, draw};
-use super::model::{KeyAction, Panel, StatusSnapshot, ViewState};
-use super::sheet::PanelTable;
+use super::model::{KeyAction, StatusSnapshot, ViewState};
+use super::panels::PANELS;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficHistory, TrafficTotals};
-use crate::telemetry::status::{Health, PrefetcherStatus, RecentFailure, Status};
+use crate::telemetry::status::{ClientStatistics, Health, PrefetcherStatus, RecentFailure, RefusedClient, Status};
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
@@ -51,6 +48,17 @@ fn snapshot() -> StatusSnapshot {
     let at = Timestamp(NOW.0 - 300_000);
     let failure = |what: &str| RecentFailure { at, what: what.into(), why: "no route to host".into(), times: 3 };
     status.errors = vec![failure("http://example.org/pool/a_1_all.deb")];
+    status.refused =
+        vec![RefusedClient { name: "198.51.100.7".into(), times: 2, last_seen: Timestamp(NOW.0 - 3_600_000) }];
+    status.clients = vec![ClientStatistics {
+        name: "192.0.2.7".into(),
+        host_name: Some("pc7".into()),
+        requests: 12,
+        bytes: 4 << 20,
+        bytes_saved: 3 << 20,
+        last_seen: at,
+        ..ClientStatistics::default()
+    }];
     let health = Health {
         degraded: vec![],
         unreachable: vec!["example.net: it refused the connection".into()],
@@ -79,18 +87,14 @@ fn press(model: &mut ViewState, codes: &[KeyCode]) -> KeyAction {
     codes.iter().fold(KeyAction::None, |_, code| model.handle_key(KeyEvent::new(*code, KeyModifiers::NONE)))
 }
 
-fn draw_to_terminal(model: &ViewState, theme: Theme, width: u16, height: u16) -> Terminal<TestBackend> {
-    let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-    terminal.draw(|frame| draw(frame, model, NOW, theme)).unwrap();
-    terminal
-}
-
-/// Returns the text on the screen, without trailing spaces.
-fn screen_text(model: &ViewState, width: u16, height: u16) -> String {
-    let terminal = draw_to_terminal(model, PLAIN_THEME, width, height);
-    let buffer = terminal.backend().buffer();
-    let line = |y| (0..width).map(|x| buffer[(x, y)].symbol()).collect::<String>().trim_end().to_owned();
-    (0..height).map(line).collect::<Vec<_>>().join("\n")
+/// Returns the text on the screen, without styles and trailing spaces.
+fn screen_text(model: &ViewState, width: usize, height: usize) -> String {
+    let without_styles = |line: &String| {
+        let mut pieces = line.split("\x1b[");
+        let first = pieces.next().unwrap().to_owned();
+        pieces.fold(first, |text, piece| text + piece.split_once('m').unwrap().1).trim_end().to_owned()
+    };
+    draw(model, NOW, PLAIN_THEME, width, height).iter().map(without_styles).collect::<Vec<_>>().join("\n")
 }
 
 #[test]
@@ -101,11 +105,11 @@ fn default_view_fits_80_by_24() {
 #[test]
 fn selected_panel_shows_its_table() {
     let mut model = connected_model();
-    for panel in Panel::ALL {
-        model.panel = panel;
+    for (i, panel) in PANELS.iter().enumerate() {
+        model.panel = i;
         // Skip the top of the screen, which is the same for all panels.
         let lower: Vec<String> = screen_text(&model, 80, 24).lines().skip(9).map(ToOwned::to_owned).collect();
-        insta::assert_snapshot!(format!("panel_{}", panel.title().to_lowercase()), lower.join("\n"));
+        insta::assert_snapshot!(format!("panel_{}", panel.title.to_lowercase()), lower.join("\n"));
     }
 }
 
@@ -154,15 +158,8 @@ no node is running on this machine
 #[test]
 fn colour_and_unicode_follow_the_environment() {
     let model = connected_model();
-    let colours = |theme| {
-        let terminal = draw_to_terminal(&model, theme, 80, 24);
-        let cells = terminal.backend().buffer().content().to_vec();
-        cells.iter().filter(|cell| cell.fg != Color::Reset || cell.bg != Color::Reset).count()
-    };
-    assert_eq!(colours(PLAIN_THEME), 0);
-    assert!(colours(Theme { is_coloured: true, ..PLAIN_THEME }) > 50);
-    let ascii = draw_to_terminal(&model, Theme { is_unicode: false, ..PLAIN_THEME }, 80, 24);
-    let chart: String = ascii.backend().buffer().content()[80 * 4..80 * 9].iter().map(|cell| cell.symbol()).collect();
+    assert!(!draw(&model, NOW, PLAIN_THEME, 80, 24).concat().contains("38;5;"));
+    let chart = draw(&model, NOW, Theme { is_unicode: false, ..PLAIN_THEME }, 80, 24)[4..9].concat();
     assert!(chart.is_ascii() && chart.contains('#'), "{chart}");
     let theme = |variables: &[(&str, &str)]| {
         Theme::from_environment(|name| {
@@ -181,22 +178,26 @@ fn colour_and_unicode_follow_the_environment() {
 fn keys_switch_panels_and_quit() {
     let mut model = connected_model();
     for (key, panel) in [
-        (KeyCode::Tab, Panel::Downloads),
-        (KeyCode::Right, Panel::Popular),
-        (KeyCode::BackTab, Panel::Downloads),
-        (KeyCode::Char('6'), Panel::Errors),
-        (KeyCode::Tab, Panel::Clients),
-        (KeyCode::Tab, Panel::Nodes),
-        (KeyCode::Left, Panel::Clients),
+        (KeyCode::Tab, "Downloads"),
+        (KeyCode::Right, "Popular"),
+        (KeyCode::BackTab, "Downloads"),
+        (KeyCode::Char('6'), "Errors"),
+        (KeyCode::Tab, "Clients"),
+        (KeyCode::Tab, "Nodes"),
+        (KeyCode::Left, "Clients"),
     ] {
         assert_eq!(press(&mut model, &[key]), KeyAction::None);
-        assert_eq!(model.panel, panel);
+        assert_eq!(PANELS[model.panel].title, panel);
     }
     assert_eq!(press(&mut model, &[KeyCode::Char('t')]), KeyAction::Poll);
-    assert_eq!(model.chart_time_span(), ChartTimeSpan::Days);
+    assert_eq!(model.span, ChartTimeSpan::Days);
     // The chart stays empty until the node has sent data for the newly selected span.
     let chart = screen_text(&model, 80, 24).lines().skip(6).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
-    assert!(chart[0].starts_with("Traffic by source, the last two days") && chart[1].is_empty(), "{chart:?}");
+    assert!(
+        chart[0].starts_with("Traffic by source, the last two days")
+            && chart[1].split_whitespace().eq(["upstream", "-", "-"]),
+        "{chart:?}"
+    );
     press(&mut model, &[KeyCode::Char('?')]);
     assert_eq!(press(&mut model, &[KeyCode::Char('q')]), KeyAction::None, "it takes the help away");
     assert_eq!(press(&mut model, &[KeyCode::Char('q')]), KeyAction::Quit);
@@ -212,43 +213,56 @@ fn keys_switch_panels_and_quit() {
 #[test]
 fn rows_are_sorted_by_any_column_and_selected() {
     let mut model = connected_model();
-    let first = |model: &ViewState| {
-        let table = PanelTable::for_panel(model.panel, model.latest.as_ref().unwrap(), NOW)
-            .sorted(model.panel_state(model.panel));
-        table.rows[0].cells[0].text().to_owned()
-    };
-    assert_eq!(first(&model), "lab1", "this node");
+    let first = |model: &ViewState| model.table(model.panel, NOW).unwrap().rows[0][0].text.clone();
     press(&mut model, &[KeyCode::Char('s')]);
     assert_eq!(first(&model), "attic-über");
     press(&mut model, &[KeyCode::Char('r')]);
     assert_eq!(first(&model), "lab2");
     assert!(screen_text(&model, 80, 24).contains("NODE ^"));
+    press(&mut model, &[KeyCode::Char('s')]);
+    assert_eq!(first(&model), "lab1", "the first address in front");
     press(&mut model, &[KeyCode::Char('s'); 5]);
     assert_eq!(first(&model), "attic-über", "the most load in front");
     assert!(screen_text(&model, 80, 24).contains("LOAD v"));
-    // Each press of `s` sorts by the next column. After the last column, the default order is restored.
-    press(&mut model, &[KeyCode::Char('s'); 2]);
-    assert_eq!((model.panel_state(model.panel).sort, first(&model).as_str()), (None, "lab1"));
+    // The sort column is shown even if it would not fit otherwise. After the last column, the default order is restored.
+    press(&mut model, &[KeyCode::Char('s'); 5]);
+    assert!(screen_text(&model, 80, 24).contains("ID v"));
+    press(&mut model, &[KeyCode::Char('s')]);
+    assert_eq!(model.panel_states[0].sort, None);
     press(&mut model, &[KeyCode::Down; 9]);
-    assert_eq!(model.panel_state(model.panel).row, 2);
+    assert_eq!(model.panel_states[0].row, 2);
     press(&mut model, &[KeyCode::Home, KeyCode::PageDown, KeyCode::Up]);
-    assert_eq!(model.panel_state(model.panel).row, 1);
+    assert_eq!(model.panel_states[0].row, 1);
     // The selection must stay valid when rows disappear.
     press(&mut model, &[KeyCode::End]);
     let mut fewer = snapshot();
     fewer.status.site.nodes.truncate(1);
     model.apply_poll_result(Ok(fewer), NOW);
-    assert_eq!(model.panel_state(model.panel).row, 0);
+    assert_eq!(model.panel_states[0].row, 0);
 }
 
 #[test]
-fn repository_row_shows_the_generation_time_and_age() {
+fn repository_row_shows_the_age_of_its_metadata() {
+    let mut model = connected_model();
+    model.latest.as_mut().unwrap().status.repos[0].roots[0].made = Some(NOW.unix_seconds() - 5 * 3600);
+    press(&mut model, &[KeyCode::Char('4')]);
+    assert!(screen_text(&model, 80, 24).contains("5 h ago    60,000"));
+}
+
+#[test]
+fn text_from_peers_and_clients_cannot_send_escape_sequences() {
+    let text = || String::from("\x1b[2J\u{9b}\n");
     let mut data = snapshot();
-    let published = NOW.unix_seconds() - 5 * 3600;
-    data.status.repos[0].roots[0].made = Some(published);
-    let table = PanelTable::for_panel(Panel::Repositories, &data, NOW);
-    let cells: Vec<&str> = table.rows[0].cells.iter().map(super::sheet::Cell::text).collect();
-    assert_eq!(cells[..4], ["fedora", &Timestamp(published * 1000).format_local_to_minute(), "5 h 0 min", "60000"]);
+    data.status.node.name = text();
+    data.status.site.nodes[1].name = text();
+    data.status.clients[0].host_name = Some(text());
+    data.status.errors[0].why = text();
+    data.health.degraded = vec![text()];
+    let mut model = ViewState::default();
+    model.apply_poll_result(Ok(data), NOW);
+    model.apply_poll_result(Err(anyhow::anyhow!(text())), NOW);
+    let screen = draw(&model, NOW, PLAIN_THEME, 200, 100).concat();
+    assert!(screen.contains("\u{fffd}[2J") && !screen.contains("\x1b[2J") && !screen.contains(['\u{9b}', '\n']));
 }
 
 proptest! {
@@ -258,7 +272,7 @@ proptest! {
             prop::char::range('a', 'z').prop_map(KeyCode::Char), prop::char::range('0', '9').prop_map(KeyCode::Char),
             Just(KeyCode::Tab), Just(KeyCode::BackTab), Just(KeyCode::Down), Just(KeyCode::End), Just(KeyCode::PageUp),
         ], 0..40),
-        width in 1..200u16, height in 1..70u16, nodes in 0..40usize, name in "\\PC{0,40}",
+        width in 1..200usize, height in 1..70usize, nodes in 0..40usize, name in "\\PC{0,40}",
     ) {
         let mut many = snapshot();
         many.status.site.nodes = vec![many.status.site.nodes[0].clone(); nodes];
@@ -266,8 +280,8 @@ proptest! {
         let mut model = connected_model();
         model.apply_poll_result(Ok(many), NOW);
         press(&mut model, &keys);
-        draw_to_terminal(&model, PLAIN_THEME, width, height);
+        prop_assert_eq!(draw(&model, NOW, PLAIN_THEME, width, height).len(), height);
         model.apply_poll_result(Ok(snapshot()), NOW);
-        draw_to_terminal(&model, PLAIN_THEME, width, height);
+        prop_assert_eq!(draw(&model, NOW, PLAIN_THEME, width, height).len(), height);
     }
 }

@@ -43,10 +43,6 @@ pub struct NodeVersionAndNetwork {
 }
 
 impl NodeVersionAndNetwork {
-    pub fn version_label(&self) -> &str {
-        self.version.as_deref().unwrap_or("older")
-    }
-
     /// Describes how fast this node's zone (its group of nearby nodes) receives data from upstream, and how fast it
     /// sends data to `own_zone`, the zone of the node that produced the status.
     pub fn describe_zone_link_speeds(&self, own_zone: &str) -> Vec<String> {

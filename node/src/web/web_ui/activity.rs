@@ -2,12 +2,13 @@
 //! tables never identify a client.
 
 use super::markup::{Markup, format_bytes, html, message_to_html, render_small_print};
-use super::table::Column::{Minor, MinorText, Prose, Text};
+use super::table::Column::{Minor, MinorText, Prose, Terminal, Text};
+use super::table::Severity::{Bad, Good, Warning};
 use super::table::{Cell, Table};
 use super::{ActivityFilter, OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::family::display_name;
 use crate::telemetry::Outcome;
-use crate::telemetry::status::{DownloadProgress, RecentFailure, RecentRequest};
+use crate::telemetry::status::{DownloadProgress, Problem, RecentFailure, RecentRequest};
 use crate::telemetry::text::shorten_for_display;
 
 /// Maximum number of recent requests on the activity page.
@@ -17,13 +18,9 @@ pub(super) fn render_recent_requests_preview(snapshot: &SiteSnapshot<'_>) -> Mar
     let row = |(_, request): &(&str, &RecentRequest)| {
         request_row(snapshot, request, Cell::text(&shorten_for_display(&display_name(&request.url))))
     };
-    let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Minor("When")]);
-    table
-        .with_rows(
-            OVERVIEW_TABLE_ROWS_MAX,
-            snapshot.status.site_recent_requests().iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row),
-        )
-        .render()
+    let requests = snapshot.status.site_recent_requests();
+    let columns = [Text("File"), Text("Source"), Minor("Size"), Minor("When")];
+    Table::new("Recent requests", &columns, requests.iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
 }
 
 pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
@@ -37,10 +34,9 @@ pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
     if requests.is_empty() && *snapshot.filter != ActivityFilter::NONE {
         return render_small_print(html!("No recent request matches. <a href=/-/activity>Show all activity</a>"));
     }
-    let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Minor("When")])
-        .with_column_if(snapshot.status.has_peers(), MinorText("Node"))
-        .with_rows(SHOWN_RECENT_REQUESTS_MAX, requests.iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row));
-    table.render()
+    let node = MinorText("Node").shown_if(snapshot.status.has_peers());
+    let columns = [Text("File"), Text("Source"), Minor("Size"), Minor("When"), node];
+    Table::new("Recent requests", &columns, requests.iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row)).render()
         + render_small_print(html!(
             "Requests for packages, images and metadata appear here as they finish. For privacy, the list omits who \
              made them, and everything that bypassed the cache."
@@ -49,35 +45,34 @@ pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
 
 fn request_row(snapshot: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
     let source = match request.outcome {
-        Outcome::PeerHit => Cell::badge("other node", "good"),
-        Outcome::Collapsed => Cell::badge("shared download", "good"),
-        Outcome::Stale => Cell::badge("cache, stale", "warn"),
-        outcome if outcome.is_hit() => Cell::badge("cache", "good"),
-        _ => Cell::badge("upstream", "warn"),
+        Outcome::PeerHit => Cell::badge("other node", Good),
+        Outcome::Collapsed => Cell::badge("shared download", Good),
+        Outcome::Stale => Cell::badge("cache, stale", Warning),
+        outcome if outcome.is_hit() => Cell::badge("cache", Good),
+        _ => Cell::badge("upstream", Warning),
     };
     vec![file, source, Cell::formatted_size(request.bytes), Cell::time_ago(snapshot.now.since(request.at))]
 }
 
-pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
+/// Returns the table of the downloads in progress that match the snapshot's filter.
+pub fn download_table(snapshot: &SiteSnapshot<'_>) -> Table {
     let row = |(node, download): &(&str, &DownloadProgress)| {
         let progress = match download.total.filter(|total| *total > 0) {
-            Some(total) => html!(
-                "<progress max={} value={} aria-label=Progress></progress>{} of {}",
-                total,
-                download.bytes,
-                format_bytes(download.bytes),
-                format_bytes(total)
-            ),
-            None => html!("{}", format_bytes(download.bytes)),
+            Some(total) => {
+                let text = format!("{} of {}", format_bytes(download.bytes), format_bytes(total));
+                let bar = html!("<progress max={} value={} aria-label=Progress></progress>", total, download.bytes);
+                Cell::new(&text, html!("{}{}", bar, text)).with_sort_value(download.bytes)
+            }
+            None => Cell::formatted_size(download.bytes),
         };
         let source = match download.source_host_and_role() {
             (host, "upstream") => Cell::text(host),
-            (host, role) => Cell::from_html(html!("{}<small>{}</small>", host, role)),
+            (host, role) => Cell::text(host).with_note(role),
         };
         vec![
             Cell::file_name_and_directory(&download.url),
-            Cell::from_html(progress).with_sort_value(download.bytes),
-            Cell::from_html(html!("{}/s", format_bytes(download.rate))).with_sort_value(download.rate),
+            progress,
+            Cell::formatted_rate(download.rate),
             Cell::formatted_number(download.readers),
             source,
             Cell::text(node),
@@ -85,28 +80,42 @@ pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Mar
     };
     let mut downloads = snapshot.status.site_downloads();
     downloads.retain(|(node, it)| snapshot.filter.matches(node, &it.url, !it.is_from_peer()));
-    Table::new(
-        "Downloads in progress",
-        &[Text("File"), Text("Progress"), Minor("Rate"), Minor("Readers"), MinorText("From")],
-    )
-    .with_column_if(snapshot.status.has_peers(), MinorText("To"))
-    .with_rows(limit, downloads.iter().map(row))
-    .render()
+    let to = MinorText("To").shown_if(snapshot.status.has_peers());
+    let columns = [Text("File"), Text("Progress"), Minor("Rate"), Minor("Readers"), MinorText("From"), to];
+    Table::new("Downloads in progress", &columns, downloads.iter().map(row))
 }
 
-pub(super) fn render_recent_errors(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
+pub(super) fn error_table(snapshot: &SiteSnapshot<'_>) -> Table {
     let row = |(node, failure): &(&str, &RecentFailure)| {
-        let node = snapshot.status.has_peers().then(|| html!("<small>at {}</small>", node));
-        let reason = Cell::from_html(html!("{}{}", message_to_html(&shorten_for_display(&failure.why)), node));
+        let why = shorten_for_display(&failure.why);
+        let location = snapshot.status.has_peers().then(|| html!("<small>at {}</small>", node));
         vec![
             Cell::file_name_and_directory(&failure.what),
-            reason,
+            Cell::new(&why, html!("{}{}", message_to_html(&why), location)).with_severity(Bad),
             Cell::formatted_number(failure.times),
             Cell::time_ago(snapshot.now.since(failure.at)),
+            Cell::text(node),
         ]
     };
-    let table = Table::new("Recent errors", &[Text("Request"), Prose("Error"), Minor("Times"), Minor("Last")]);
     let mut errors = snapshot.status.site_errors();
     errors.retain(|(node, failure)| snapshot.filter.matches(node, &failure.what, true));
-    table.with_rows(limit, errors.iter().map(row)).render()
+    let columns = [Text("Request"), Prose("Error"), Minor("Times"), Minor("Last"), Terminal("Node")];
+    Table::new("Recent errors", &columns, errors.iter().map(row))
+}
+
+/// Returns the table of recent errors, with the site's current problems in its first rows.
+pub fn problem_and_error_table(snapshot: &SiteSnapshot<'_>) -> Table {
+    let row = |problem: Problem| {
+        let details = format!("{}. {}", problem.in_full(), problem.effect_and_advice());
+        vec![
+            Cell::text(&problem.kind.label()).with_severity(Warning).with_note(&details),
+            Cell::text(&problem.to_string()),
+            Cell::unknown_value(),
+            Cell::text("now").with_sort_value(0),
+            Cell::text(&problem.subject),
+        ]
+    };
+    let mut table = error_table(snapshot);
+    table.rows.splice(..0, snapshot.status.problems(snapshot.health, snapshot.now).into_iter().map(row));
+    table
 }

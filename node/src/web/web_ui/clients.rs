@@ -7,9 +7,10 @@ use super::markup::{
     render_copyable_command, render_small_print,
 };
 use super::savings::{TrafficRow, with_remainder_and_total_rows};
-use super::slowness::{render_slow_clients, render_slow_downloads};
-use super::table::Column::{self, Minor, MinorText, Number, Prose, Text};
-use super::table::{Cell, SortingOnNode, TABLE_ROWS_MAX, Table};
+use super::slowness::{slow_client_table, slow_download_table};
+use super::table::Column::{Minor, MinorText, Number, Prose, Terminal, Text};
+use super::table::text::truncate;
+use super::table::{Cell, Severity, SortingOnNode, TABLE_ROWS_MAX, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot, render_page, render_section};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
@@ -26,20 +27,8 @@ const CLIENTS_PER_PAGE: usize = 50;
 /// The maximum number of systems that the search form offers. Clients choose the names of their systems.
 const OFFERED_SYSTEMS_MAX: usize = 100;
 
-/// The sort order and the heading of each column in the list of clients. The last column is shown only if the site has
-/// several nodes.
-const CLIENT_LIST_COLUMNS: [(ClientSortOrder, Column<'_>); 10] = [
-    (ClientSortOrder::Name, Text("Client")),
-    (ClientSortOrder::Requests, Minor("Requests")),
-    (ClientSortOrder::Received, Number("Received")),
-    (ClientSortOrder::Saved, Minor("Saved")),
-    (ClientSortOrder::ShareSaved, Minor("Share saved")),
-    (ClientSortOrder::LastSeen, Number("Last seen")),
-    (ClientSortOrder::System, MinorText("System")),
-    (ClientSortOrder::Setup, MinorText("Setup")),
-    (ClientSortOrder::Version, MinorText("Version")),
-    (ClientSortOrder::Node, MinorText("Last node")),
-];
+/// The width of the column of host names in a terminal. One long name would otherwise widen every row.
+const HOST_NAME_COLUMN_MAX: usize = 40;
 
 pub(super) fn render_top_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
     let mut clients = snapshot.status.site_clients();
@@ -48,13 +37,14 @@ pub(super) fn render_top_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
         let name = Cell::from_html(render_client_name(client));
         vec![name, Cell::formatted_size(client.bytes), Cell::formatted_size(client.bytes_saved)]
     };
-    let table = Table::new("Top clients", &[Text("Client"), Number("Received"), Minor("Saved")]);
-    table.with_rows(OVERVIEW_TABLE_ROWS_MAX, clients.iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
+    let columns = [Text("Client"), Number("Received"), Minor("Saved")];
+    Table::new("Top clients", &columns, clients.iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
 }
 
 /// Renders a link to the client's details, and a mark if the client bypasses the cache.
 fn render_client_name(client: &ClientStatistics) -> Markup {
-    let mark = client.has_unintended_bypass().then(|| html!(" {}", render_with_warning_if(true, "bypassing")));
+    let mark =
+        client.has_unintended_bypass().then(|| html!(" {}", Cell::badge("bypassing", Severity::Warning).into_markup()));
     html!("{}{}", link_to_client(&client.name, client.display_name()), mark)
 }
 
@@ -80,14 +70,14 @@ pub(in crate::web) fn clients_page(
         ([only], Some(activity)) => (
             render_client_details(only, found, now),
             render_client_requests(activity, &only.client.name, now),
-            render_client_errors(activity, now),
+            client_error_table(activity, now).render(),
         ),
         _ => (render_client_list(status, query, page, found, now), Markup::default(), Markup::default()),
     };
     let list = render_section("clients", Unseen("Clients that were served"), list);
     let slow = match &found.activity {
-        Some(activity) => render_slow_downloads(&activity.slow_downloads, now),
-        None => render_slow_clients(&found.slow_clients, now),
+        Some(activity) => slow_download_table(&activity.slow_downloads, now).render(),
+        None => slow_client_table(&found.slow_clients, now).render_first(OVERVIEW_TABLE_ROWS_MAX),
     };
     let findings = render_section("bypass", Plain("Bypassing the cache"), render_bypasses(query, found, now))
         + render_section("slow", Plain("Slow downloads"), slow);
@@ -148,30 +138,9 @@ fn render_client_list(
     let Some(shown) = found.clients.chunks(CLIENTS_PER_PAGE).nth(page - 1) else {
         return render_small_print(html!("No client matches. <a href={}>Show all clients</a>", CLIENT_LIST_URL_PATH));
     };
-    let amounts = |client: &ClientStatistics| TrafficRow {
-        requests: client.requests,
-        sent: client.bytes,
-        saved: client.bytes_saved,
-    };
-    let row = |ClientWithLastNode { client, node }: &ClientWithLastNode| {
-        let address = client.host_name.as_ref().map(|_| html!("<small>{}</small>", client.name));
-        let name = Cell::from_html(html!("{}{}", render_client_name(client), address));
-        let mut row = amounts(client).into_cells(name);
-        row.extend([
-            Cell::from_html(render_last_seen(client, now)),
-            Cell::text(client.system.as_deref().unwrap_or("–")),
-            Cell::from_html(render_setup(client)),
-            Cell::from_html(render_version(client, found)),
-            Cell::text(node),
-        ]);
-        row
-    };
-    let mut table = Table::new("Clients", &CLIENT_LIST_COLUMNS.map(|(_, column)| column)[..9])
-        .with_column_if(status.has_peers(), CLIENT_LIST_COLUMNS[9].1)
-        .sorted_on_node(client_list_sorting(query))
-        .with_rows(CLIENTS_PER_PAGE, shown.iter().map(row));
+    let mut table = client_table(status, shown, &found.newest_version, now).sorted_on_node(client_list_sorting(query));
     if shown.len() == found.known {
-        let listed = shown.iter().map(|it| amounts(&it.client));
+        let listed = shown.iter().map(|it| traffic_of(&it.client));
         let remainder =
             html!("Other<small>Refused and unfinished requests, and clients that are no longer listed</small>");
         table = with_remainder_and_total_rows(table, listed, &status.site.history.total, remainder);
@@ -193,15 +162,72 @@ fn render_client_list(
     html!("{}{}{}{}", pages, table.render(), (page_count > 1).then_some(&pages), advice)
 }
 
+/// Returns the table of `clients`. Those with a version before `newest_version` are marked as out of date.
+pub fn client_table(status: &Status, clients: &[ClientWithLastNode], newest_version: &str, now: Timestamp) -> Table {
+    let row = |ClientWithLastNode { client, node }: &ClientWithLastNode| {
+        let address = client.host_name.as_ref().map(|_| html!("<small>{}</small>", client.name));
+        let name = Cell::new(&client.name, html!("{}{}", render_client_name(client), address));
+        let host_name = truncate(client.host_name.as_deref().unwrap_or_default(), HOST_NAME_COLUMN_MAX);
+        let mut row = traffic_of(client).into_cells(name);
+        row.insert(1, Cell::text(&host_name));
+        row.extend([
+            last_seen_cell(client, now),
+            Cell::optional_text(client.system.as_deref()),
+            setup_cell(client),
+            version_cell(client, newest_version),
+            Cell::text(node),
+        ]);
+        row
+    };
+    let columns = [
+        Text("Client"),
+        Terminal("Host name"),
+        Minor("Requests"),
+        Number("Received"),
+        Minor("Saved"),
+        Minor("Share saved"),
+        Number("Last seen"),
+        MinorText("System"),
+        MinorText("Setup"),
+        MinorText("Version"),
+        MinorText("Last node").shown_if(status.has_peers()),
+    ];
+    Table::new("Clients", &columns, clients.iter().map(row))
+}
+
+/// Returns the table of all clients, with the refused ones in its first rows.
+pub fn refused_and_served_client_table(snapshot: &SiteSnapshot<'_>) -> Table {
+    let SiteSnapshot { status, now, .. } = *snapshot;
+    let refused = status.site_refused_clients();
+    let as_client = |(node, it): &(&str, &RefusedClient)| {
+        let client = ClientStatistics { requests: it.times, last_seen: it.last_seen, ..ClientStatistics::default() };
+        ClientWithLastNode { client, node: (*node).into() }
+    };
+    let mut found = ClientQuery::default().select(status, now);
+    found.clients.splice(..0, refused.iter().map(as_client));
+
+    let mut table = client_table(status, &found.clients, &found.newest_version, now);
+    for (row, (node, client)) in table.rows.iter_mut().zip(refused) {
+        let advice = format!("Run `imirror clients` on {node} to see how to allow this client.");
+        row[0] = Cell::badge(&format!("{} (refused)", client.name), Severity::Bad).with_note(&advice);
+    }
+    table
+}
+
+fn traffic_of(client: &ClientStatistics) -> TrafficRow {
+    TrafficRow { requests: client.requests, sent: client.bytes, saved: client.bytes_saved }
+}
+
 fn client_list_sorting(query: &ClientQuery) -> SortingOnNode {
-    use ClientSortOrder::{Name, Node, Setup, System};
-    let link = |&(sort, _): &(ClientSortOrder, Column<'_>)| {
+    use ClientSortOrder::{LastSeen, Name, Node, Received, Requests, Saved, Setup, ShareSaved, System, Version};
+    let order_of_each_column = [Name, Requests, Received, Saved, ShareSaved, LastSeen, System, Setup, Version, Node];
+    let link = |sort| {
         client_list_url(&ClientQuery { sort, reverse: sort == query.sort && !query.reverse, ..query.clone() }, 1)
     };
     SortingOnNode {
-        column: CLIENT_LIST_COLUMNS.iter().position(|(sort, _)| *sort == query.sort).unwrap_or(0),
+        column: order_of_each_column.iter().position(|sort| *sort == query.sort).unwrap_or(0),
         is_ascending: matches!(query.sort, Name | System | Setup | Node) != query.reverse,
-        links: CLIENT_LIST_COLUMNS.iter().map(link).collect(),
+        links: order_of_each_column.map(link).into(),
     }
 }
 
@@ -223,10 +249,10 @@ fn render_client_details(only: &ClientWithLastNode, found: &ClientsCommandOutput
     let facts = [
         ("Address", html!("{}", client.name)),
         ("System", html!("{}", client.system.as_deref().unwrap_or("–"))),
-        ("Setup", render_setup(client)),
+        ("Setup", setup_cell(client).into_markup()),
         ("Repositories", render_repository_report(client, now)),
-        ("Version", render_version(client, found)),
-        ("Last seen", html!("{} at {}", render_last_seen(client, now), node)),
+        ("Version", version_cell(client, &found.newest_version).into_markup()),
+        ("Last seen", html!("{} at {}", last_seen_cell(client, now).into_markup(), node)),
         ("Received", traffic),
     ];
     html!(
@@ -263,19 +289,25 @@ fn render_bypasses(query: &ClientQuery, found: &ClientsCommandOutput, now: Times
         vec![Cell::from_html(name), Cell::from_html(reasons.collect())]
     };
     let limit = if query.bypassing { TABLE_ROWS_MAX } else { OVERVIEW_TABLE_ROWS_MAX };
-    let table = Table::new("Bypasses", &[Text("Client"), Prose("Reason and remedy")]);
-    table.with_rows(limit, clients.into_iter().map(row)).render()
+    Table::new("Bypasses", &[Text("Client"), Prose("Reason and remedy")], clients.into_iter().map(row))
+        .render_first(limit)
         + render_small_print(message_to_html_sentence(BYPASS_ADVICE))
 }
 
-fn render_client_requests(activity: &ClientActivity, address: &str, now: Timestamp) -> Markup {
+/// Returns the table of one client's requests in each minute.
+pub fn client_request_table(activity: &ClientActivity, now: Timestamp) -> Table {
     let row = |minute: &RequestsInMinute| {
+        let mut when = minutes_ago_cell(minute.at, now);
+        when.text = minute.at.format_local("%F %H:%M");
         let counts = [minute.from_cache, minute.from_upstream, minute.failed];
-        let counts = counts.map(|count| Cell::formatted_number(count.into()));
-        std::iter::once(minutes_ago_cell(minute.at, now)).chain(counts).collect()
+        std::iter::once(when).chain(counts.map(|count| Cell::formatted_number(count.into()))).collect()
     };
     let columns = [Text("When"), Number("Cache"), Number("Upstream"), Number("Failed")];
-    Table::new("Requests per minute", &columns).with_rows(TABLE_ROWS_MAX, activity.requests.iter().map(row)).render()
+    Table::new("Requests per minute", &columns, activity.requests.iter().map(row))
+}
+
+fn render_client_requests(activity: &ClientActivity, address: &str, now: Timestamp) -> Markup {
+    client_request_table(activity, now).render()
         + render_small_print(html!(
             "{}For privacy, the web UI does not show which files a client requested. To see them, run this on the \
              client's node:",
@@ -285,50 +317,52 @@ fn render_client_requests(activity: &ClientActivity, address: &str, now: Timesta
         + render_copyable_command(&format!("sudo grep -wF {address} /var/lib/imirror/access.log"))
 }
 
-fn render_client_errors(activity: &ClientActivity, now: Timestamp) -> Markup {
+/// Returns the table of one client's recent errors.
+pub fn client_error_table(activity: &ClientActivity, now: Timestamp) -> Table {
     let row = |error: &ClientError| {
         let server = Cell::text(error.server_label());
         let cause = Cell::text(&error.describe_cause());
         vec![server, cause, Cell::formatted_number(error.times), minutes_ago_cell(error.at, now)]
     };
-    let table = Table::new("Errors of the client", &[Text("Host"), Prose("Error"), Minor("Times"), Minor("Last")]);
-    table.with_rows(TABLE_ROWS_MAX, activity.errors.iter().map(row)).render()
+    let columns = [Text("Host"), Prose("Error"), Minor("Times"), Minor("Last")];
+    Table::new("Errors of the client", &columns, activity.errors.iter().map(row))
 }
 
-fn render_last_seen(client: &ClientStatistics, now: Timestamp) -> Markup {
-    render_with_warning_if(client.is_silent(now), &format_minutes_ago(client.last_seen, now))
+fn last_seen_cell(client: &ClientStatistics, now: Timestamp) -> Cell {
+    let cell = minutes_ago_cell(client.last_seen, now);
+    if client.is_silent(now) { cell.into_badge(Severity::Warning) } else { cell }
 }
 
-fn render_setup(client: &ClientStatistics) -> Markup {
-    render_with_warning_if(client.follows_site == Some(false), client.describe_node_discovery().unwrap_or("–"))
+fn setup_cell(client: &ClientStatistics) -> Cell {
+    let cell = Cell::optional_text(client.describe_node_discovery());
+    if client.follows_site == Some(false) { cell.into_badge(Severity::Warning) } else { cell }
 }
 
-fn render_version(client: &ClientStatistics, found: &ClientsCommandOutput) -> Markup {
-    match client.client_version.as_deref().unwrap_or("–") {
-        version if client.is_older_than(&found.newest_version) => {
-            render_with_warning_if(true, &format!("{version}, out of date"))
+fn version_cell(client: &ClientStatistics, newest_version: &str) -> Cell {
+    match client.client_version.as_deref() {
+        Some(version) if client.is_older_than(newest_version) => {
+            Cell::badge(&format!("{version}, out of date"), Severity::Warning)
         }
-        version => html!("{}", version),
+        version => Cell::optional_text(version),
     }
-}
-
-fn render_with_warning_if(is_warning: bool, text: &str) -> Markup {
-    if is_warning { html!("<span class=\"tag warn\">{}</span>", text) } else { html!("{}", text) }
 }
 
 pub(super) fn minutes_ago_cell(at: Timestamp, now: Timestamp) -> Cell {
     Cell::text(&format_minutes_ago(at, now)).with_sort_value(now.since(at).as_secs() / 60)
 }
 
-fn render_refused_clients(status: &Status, now: Timestamp) -> Markup {
+/// Returns the table of the clients that any node has refused.
+pub fn refused_client_table(status: &Status, now: Timestamp) -> Table {
     let row = |(node, client): &(&str, &RefusedClient)| {
         let last_seen = minutes_ago_cell(client.last_seen, now);
         vec![Cell::text(&client.name), Cell::formatted_number(client.times), last_seen, Cell::text(node)]
     };
-    let mut out = Table::new("Refused clients", &[Text("Client"), Number("Times"), Number("Last")])
-        .with_column_if(status.has_peers(), Text("Refused by"))
-        .with_rows(TABLE_ROWS_MAX, status.site_refused_clients().iter().map(row))
-        .render();
+    let columns = [Text("Client"), Number("Times"), Number("Last"), Text("Refused by").shown_if(status.has_peers())];
+    Table::new("Refused clients", &columns, status.site_refused_clients().iter().map(row))
+}
+
+fn render_refused_clients(status: &Status, now: Timestamp) -> Markup {
+    let mut out = refused_client_table(status, now).render();
     if !status.permit.is_empty() {
         out += html!(
             "<p>To allow the clients that this node refused, add these lines to its configuration and restart it:</p>"

@@ -6,11 +6,12 @@ use super::markup::{
     Markup, QueryString, format_bytes, format_count_with_noun, html, message_to_html_sentence, render_small_print,
 };
 use super::render_page;
-use super::table::Column::{self, Minor, Number, Text};
-use super::table::{Cell, SortingOnNode, Table, render_url_directory};
+use super::table::Column::{Minor, Number, Terminal, Text};
+use super::table::{Cell, SortingOnNode, Table};
 use crate::family::display_name;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
+use crate::repository::IMPORTED_PACKAGES_BASE;
 use crate::telemetry::status::{
     CachedFile, FileListQuery, FileListing, FileSortOrder, FileStateAndHistory, Status, WhyCommandResult,
 };
@@ -18,15 +19,6 @@ use crate::telemetry::text::format_rough_duration;
 use crate::web::queries::file_list_query_string;
 
 const FILE_LIST_URL_PATH: &str = "/-/files";
-
-/// The sort order and the heading of each column in the file list.
-const FILE_LIST_COLUMNS: [(FileSortOrder, Column<'_>); 5] = [
-    (FileSortOrder::Name, Text("File")),
-    (FileSortOrder::Size, Number("Size")),
-    (FileSortOrder::Copies, Minor("Copies")),
-    (FileSortOrder::Hits, Minor("Hits")),
-    (FileSortOrder::LastUsed, Minor("Last used")),
-];
 
 /// Renders the list of cached files at `/-/files`. The page shows only the first files of the result, so sorting must
 /// happen on the node and not in the browser.
@@ -38,7 +30,10 @@ pub(in crate::web) fn files_page(
 ) -> String {
     let body = match listing {
         Err(fault) => render_fault(fault),
-        Ok(listing) => file_table(query, listing, now) + render_file_list_summary(query, listing),
+        Ok(listing) => {
+            file_table(listing, now).sorted_on_node(file_list_sorting(query)).render()
+                + render_file_list_summary(query, listing)
+        }
     };
     let content = html!(
         "{}<section id=files aria-labelledby=files-heading><h2 id=files-heading class=unseen>Results</h2>{}</section>",
@@ -52,37 +47,38 @@ fn render_fault(fault: &Fault) -> Markup {
     html!("<p class=bad>{}</p>", message_to_html_sentence(&fault.to_string()))
 }
 
-fn file_table(query: &FileListQuery, listing: &FileListing, now: Timestamp) -> Markup {
-    let link = |&(order, _): &(FileSortOrder, Column<'_>)| {
-        file_list_url(&FileListQuery {
-            order,
-            is_reversed: order == query.order && !query.is_reversed,
-            ..query.clone()
-        })
-    };
-    let sorting = SortingOnNode {
-        column: FILE_LIST_COLUMNS.iter().position(|(order, _)| *order == query.order).unwrap_or(0),
-        is_ascending: (query.order == FileSortOrder::Name) != query.is_reversed,
-        links: FILE_LIST_COLUMNS.iter().map(link).collect(),
-    };
+/// Returns the table of the cached files in `listing`.
+pub fn file_table(listing: &FileListing, now: Timestamp) -> Table {
     let row = |file: &CachedFile| {
         // If a secret in the URL has been replaced with `***`, the URL cannot be looked up. Link to the file name
         // instead.
         let target = if file.url.contains("***") { &file.name } else { &file.url };
-        let name = Cell::from_html(link_to_why_page(target, &file.name) + render_url_directory(&file.url));
-        let last_used = Cell::time_ago(now.since(file.last_used));
+        let is_imported = file.url.starts_with(IMPORTED_PACKAGES_BASE);
         vec![
-            name,
+            Cell::new(&file.name, link_to_why_page(target, &file.name)).with_directory_of(&file.url),
             Cell::formatted_size(file.bytes),
             Cell::formatted_number(file.copies),
             Cell::formatted_number(file.hits),
-            last_used,
+            Cell::time_ago(now.since(file.last_used)),
+            Cell::optional_text(if is_imported { Some("(imported)") } else { file.url.split('/').nth(2) }),
         ]
     };
-    Table::new("Cached files", &FILE_LIST_COLUMNS.map(|(_, column)| column))
-        .sorted_on_node(sorting)
-        .with_rows(FileListQuery::FILE_LIMIT_MAX, listing.files.iter().map(row))
-        .render()
+    let columns = [Text("File"), Number("Size"), Minor("Copies"), Minor("Hits"), Minor("Last used"), Terminal("Host")];
+    Table::new("Cached files", &columns, listing.files.iter().map(row))
+}
+
+fn file_list_sorting(query: &FileListQuery) -> SortingOnNode {
+    use FileSortOrder::{Copies, Hits, LastUsed, Name, Size};
+    let order_of_each_column = [Name, Size, Copies, Hits, LastUsed];
+    let link = |order| {
+        let is_reversed = order == query.order && !query.is_reversed;
+        file_list_url(&FileListQuery { order, is_reversed, ..query.clone() })
+    };
+    SortingOnNode {
+        column: order_of_each_column.iter().position(|order| *order == query.order).unwrap_or(0),
+        is_ascending: (query.order == Name) != query.is_reversed,
+        links: order_of_each_column.map(link).into(),
+    }
 }
 
 fn render_file_list_summary(query: &FileListQuery, listing: &FileListing) -> Markup {

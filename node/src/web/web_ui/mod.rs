@@ -1,5 +1,7 @@
 //! The pages of the web UI. They work without JavaScript, which adds live updates and sorting. Pages contain
 //! no inline scripts or styles, and all untrusted text is escaped. Every figure covers the whole site.
+//!
+//! The command line shows the same tables as text.
 
 mod activity;
 mod activity_filter;
@@ -14,7 +16,7 @@ mod savings;
 mod savings_chart;
 mod setup;
 mod slowness;
-mod table;
+pub mod table;
 mod traffic;
 
 use std::collections::BTreeMap;
@@ -25,12 +27,19 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{Health, Status};
 use crate::telemetry::text::format_rough_duration;
+pub use activity::{download_table, problem_and_error_table};
 pub use activity_filter::ActivityFilter;
 pub(super) use clients::clients_page;
+pub use clients::{
+    client_error_table, client_request_table, client_table, refused_and_served_client_table, refused_client_table,
+};
+pub use files::file_table;
 pub(super) use files::{files_page, render_why_page};
 use markup::{Markup, html, render_copyable_command, render_small_print};
+pub use nodes::node_table;
+pub use repositories::{describe_upstreams, popular_package_table, repository_table};
 pub(super) use setup::setup_page;
-use table::TABLE_ROWS_MAX;
+pub use slowness::{slow_client_table, slow_download_table};
 
 /// The maximum number of rows in each shortened table on the Overview page.
 const OVERVIEW_TABLE_ROWS_MAX: usize = 6;
@@ -46,7 +55,7 @@ pub struct SiteSnapshot<'a> {
     pub five_minutes: &'a [(Timestamp, TrafficTotals)],
     pub ten_seconds: &'a [(Timestamp, TrafficTotals)],
     /// The cached bytes by repository. They are measured only for the Repositories page.
-    pub repository_sizes: &'a BTreeMap<String, u64>,
+    pub repository_sizes: Option<&'a BTreeMap<String, u64>>,
     pub filter: &'a ActivityFilter,
     pub now: Timestamp,
 }
@@ -59,7 +68,6 @@ impl<'a> SiteSnapshot<'a> {
         hours: &'a [(Timestamp, TrafficTotals)],
         now: Timestamp,
     ) -> Self {
-        static NO_SIZES: BTreeMap<String, u64> = BTreeMap::new();
         static NO_FILTER: ActivityFilter = ActivityFilter::NONE;
         Self {
             status,
@@ -67,7 +75,7 @@ impl<'a> SiteSnapshot<'a> {
             hours,
             five_minutes: &[],
             ten_seconds: &[],
-            repository_sizes: &NO_SIZES,
+            repository_sizes: None,
             filter: &NO_FILTER,
             now,
         }
@@ -148,13 +156,13 @@ const OVERVIEW_PAGE: AutoUpdatingPage = AutoUpdatingPage {
         ),
         page_section("clients", Linked("Top clients", "/-/machines", "All clients"), clients::render_top_clients),
         page_section("downloads", Plain("Downloads in progress"), |snapshot| {
-            activity::render_downloads(snapshot, OVERVIEW_TABLE_ROWS_MAX)
+            download_table(snapshot).render_first(OVERVIEW_TABLE_ROWS_MAX)
         }),
         page_section("errors", Linked("Recent errors", "/-/activity", "All errors"), |snapshot| {
-            activity::render_recent_errors(snapshot, 4)
+            activity::error_table(snapshot).render_first(4)
         }),
         page_section("popular", Linked("Popular packages", "/-/repositories", "All packages"), |snapshot| {
-            repositories::render_popular_packages(snapshot, OVERVIEW_TABLE_ROWS_MAX)
+            popular_package_table(snapshot).truncated(OVERVIEW_TABLE_ROWS_MAX).render()
         }),
     ],
 };
@@ -163,11 +171,9 @@ const ACTIVITY_PAGE: AutoUpdatingPage = AutoUpdatingPage {
     path: "/-/activity",
     title: "Activity",
     sections: &[
-        page_section("downloads", Plain("Downloads in progress"), |snapshot| {
-            activity::render_downloads(snapshot, TABLE_ROWS_MAX)
-        }),
+        page_section("downloads", Plain("Downloads in progress"), |snapshot| download_table(snapshot).render()),
         page_section("requests", Plain("Recent requests"), activity::render_recent_requests),
-        page_section("errors", Plain("Recent errors"), |snapshot| activity::render_recent_errors(snapshot, 100)),
+        page_section("errors", Plain("Recent errors"), |snapshot| activity::error_table(snapshot).render_first(100)),
         page_section("rates", Plain("Upstream rates"), slowness::render_upstream_rates),
     ],
 };
@@ -181,7 +187,7 @@ static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
         path: "/-/site",
         title: "Nodes",
         sections: &[
-            public_section("nodes", Unseen("All nodes"), nodes::node_table),
+            public_section("nodes", Unseen("All nodes"), nodes::render_nodes),
             public_section("zones", Plain("Zones and link speeds"), nodes::zone_table),
             public_section("map", Plain("Traffic today"), nodes::diagram::render_full_site_diagram),
         ],
@@ -199,11 +205,9 @@ static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
         path: REPOSITORIES_URL_PATH,
         title: "Repositories",
         sections: &[
-            page_section("repositories", Unseen("All repositories"), repositories::repository_table),
+            page_section("repositories", Unseen("All repositories"), repositories::render_repositories),
             page_section("prefetcher", Plain("Prefetcher"), repositories::render_prefetcher_progress),
-            page_section("popular", Plain("Popular packages"), |snapshot| {
-                repositories::render_popular_packages(snapshot, TABLE_ROWS_MAX)
-            }),
+            page_section("popular", Plain("Popular packages"), |snapshot| popular_package_table(snapshot).render()),
         ],
     },
 ];

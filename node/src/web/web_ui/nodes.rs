@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::SiteSnapshot;
 use super::markup::{Markup, format_bytes, html, render_small_print};
-use super::table::Column::{Minor, MinorText, Number, Prose, Text};
-use super::table::{Cell, TABLE_ROWS_MAX, Table};
+use super::table::Column::{Minor, MinorText, Number, Prose, Terminal, Text};
+use super::table::{Cell, Severity, Table};
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{
     CacheUsage, DownNode, DownloadProgress, NodeDownReason, NodeVersionAndNetwork, SiteMemberStatus,
@@ -17,6 +17,7 @@ use crate::telemetry::text::format_link_speed;
 
 /// A node that is up or down, with the data that the web UI shows about it.
 struct DisplayedNode<'a> {
+    id: &'a str,
     name: &'a str,
     address: &'a str,
     /// The CSS class for the node's state, and the text that describes the state.
@@ -50,16 +51,17 @@ impl<'a> DisplayedNode<'a> {
                 "suspect" => ("suspect", "not responding"),
                 state => (state, state),
             };
-            let SiteMemberStatus { name, address, details, .. } = member;
+            let SiteMemberStatus { id, name, address, details, .. } = member;
             let state = (class, description.to_owned());
             let has_no_uplink = settings.is_some_and(|settings| settings.has_no_uplink);
-            Self { name, address, state, details, member: Some(member), cache, today, downloads, has_no_uplink }
+            Self { id, name, address, state, details, member: Some(member), cache, today, downloads, has_no_uplink }
         });
         let down = status.site.down.iter().map(|node| {
-            let DownNode { name, address, details, today, .. } = node;
+            let DownNode { id, name, address, details, today, .. } = node;
             let state =
                 (if node.state == NodeDownReason::Stopped { "stopped" } else { "missing" }, node.describe_state());
             Self {
+                id,
                 name,
                 address,
                 state,
@@ -86,57 +88,69 @@ impl<'a> DisplayedNode<'a> {
         }
     }
 
-    fn with_state_indicator(&self, label: Markup) -> Markup {
-        html!("<span class=\"state {}\">{}</span>", self.state.0, label)
+    /// Returns the cell for the state. A terminal shows a running node's state as the JSON output spells it.
+    fn state_cell(&self) -> Cell {
+        let (class, description) = &self.state;
+        let (text, severity) = match self.member.map(|member| member.state.as_str()) {
+            Some("alive") => ("alive", Severity::Good),
+            Some("dead") => ("dead", Severity::Bad),
+            Some(state) => (state, Severity::Warning),
+            None => (description.as_str(), Severity::Bad),
+        };
+        let role = if self.details.is_workstation { " (workstation)" } else { "" };
+        let markup = html!("<span class=\"state {}\">{}</span>", class, description);
+        Cell::new(&format!("{text}{role}"), markup).with_severity(severity)
     }
 }
 
-pub(super) fn node_table(snapshot: &SiteSnapshot<'_>) -> Markup {
+/// Returns the table of the site's nodes, including those that are down.
+pub fn node_table(snapshot: &SiteSnapshot<'_>) -> Table {
     let row = |node: &DisplayedNode<'_>| {
-        let suffix =
-            if node.member.is_some_and(|member| member.id == snapshot.status.node.id) { ", this node" } else { "" };
+        let suffix = if node.id == snapshot.status.node.id { ", this node" } else { "" };
+        let name = Cell::new(node.name, node.link_to_web_ui(snapshot, node.name));
         let measured = |cell: &dyn Fn(&SiteMemberStatus) -> Option<Cell>| {
             node.member.and_then(cell).unwrap_or_else(Cell::unknown_value)
         };
         let round_trip = |ms: f64| Cell::text(&format!("{ms:.1} ms")).with_sort_value((ms * 1e3) as u64);
         vec![
-            Cell::from_html(html!(
-                "{}<small>{}{}</small>",
-                node.link_to_web_ui(snapshot, node.name),
-                node.address,
-                suffix
-            )),
-            Cell::from_html(node.with_state_indicator(html!("{}", node.state.1))),
-            Cell::text(node.details.version_label()),
+            name.with_note(&format!("{}{suffix}", node.address)),
+            Cell::text(node.address),
+            node.state_cell(),
+            Cell::optional_text(node.details.version.as_deref()),
             Cell::text(&node.details.zone),
+            measured(&|member| Some(cache_usage_cell(member.bytes, node.cache))),
+            measured(&|member| Some(Cell::percent(member.load))),
+            measured(&|member| member.round_trip_ms.map(round_trip)),
+            measured(&|member| Some(Cell::formatted_number(member.objects))),
             measured(&|member| member.details.weight.map(|weight| Cell::formatted_number(weight.into()))),
             measured(&|member| member.details.interface_rate.map(link_speed_cell)),
-            measured(&|member| Some(cache_usage_cell(member.bytes, node.cache))),
-            measured(&|member| Some(Cell::formatted_number(member.objects))),
-            measured(&|member| Some(Cell::percent(Some(member.load)))),
-            measured(&|member| member.round_trip_ms.map(round_trip)),
+            Cell::text(node.id),
         ]
     };
     let columns = [
         Text("Node"),
+        Terminal("Address"),
         Prose("State"),
         MinorText("Version"),
         MinorText("Zone"),
-        Minor("Weight"),
-        Minor("Interface"),
         Number("Cached"),
-        Minor("Objects"),
         Minor("Load"),
         Minor("Round trip"),
+        Minor("Objects"),
+        Minor("Weight"),
+        Minor("Interface"),
+        Terminal("ID"),
     ];
+    Table::new("Nodes of the site", &columns, DisplayedNode::all(snapshot).iter().map(row))
+}
+
+pub(super) fn render_nodes(snapshot: &SiteSnapshot<'_>) -> Markup {
     let shares = snapshot
         .status
         .cache
         .describe_usage_by_content_kind(format_bytes)
         .map(|shares| html!(" This node's cache contains: {}.", shares));
-    Table::new("Nodes of the site", &columns)
-        .with_rows(TABLE_ROWS_MAX, DisplayedNode::all(snapshot).iter().map(row))
-        .render()
+    node_table(snapshot).render()
         + render_small_print(html!(
             "A node's weight is its estimated capacity in Mbit/s. Clients choose among the nearby nodes in proportion \
              to these weights. Round-trip times are measured from this node.{}",
@@ -151,8 +165,8 @@ fn link_speed_cell(bytes_per_second: u64) -> Cell {
 fn cache_usage_cell(bytes: u64, cache: Option<&CacheUsage>) -> Cell {
     let Some(limit) = cache.map(|cache| cache.limit_bytes.max(1)) else { return Cell::formatted_size(bytes) };
     let meter = html!("<meter max={} value={} aria-label=\"Cache usage\"></meter>", limit, bytes);
-    Cell::from_html(html!("{}{}<small>of {}</small>", meter, format_bytes(bytes), format_bytes(limit)))
-        .with_sort_value(bytes)
+    let size = format_bytes(bytes);
+    Cell::new(&size, html!("{}{}<small>of {}</small>", meter, size, format_bytes(limit))).with_sort_value(bytes)
 }
 
 /// Groups the nodes that are up. A zone can be named after a node, and gets another name while that node is down.
@@ -182,7 +196,7 @@ pub(super) fn zone_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     let columns =
         [Text("Zone"), Number("Nodes"), Number("From upstream"), Minor("To this node's zone"), MinorText("Role")];
     let nodes = DisplayedNode::all(snapshot);
-    Table::new("Zones", &columns).with_rows(TABLE_ROWS_MAX, group_nodes_by_zone(&nodes).into_iter().map(row)).render()
+    Table::new("Zones", &columns, group_nodes_by_zone(&nodes).into_iter().map(row)).render()
         + render_small_print(html!(
             "A zone is a group of nodes that are near each other. Speeds are the highest recently measured."
         ))

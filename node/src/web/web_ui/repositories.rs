@@ -8,7 +8,7 @@ use super::SiteSnapshot;
 use super::files::link_to_why_page;
 use super::markup::{Markup, format_bytes, format_count_with_noun, format_number, html, render_small_print};
 use super::table::Column::{Minor, MinorProse, Number, Text};
-use super::table::{Cell, TABLE_ROWS_MAX, Table};
+use super::table::{Cell, Severity, Table};
 use crate::content::Url;
 use crate::family::display_name;
 use crate::telemetry::status::{PopularPackage, PrefetcherStatus, RepositoryState, RepositoryStatus};
@@ -19,65 +19,67 @@ use crate::upstream::host_and_port;
 /// maximum length of each node's list.
 const SHOWN_NOT_FOUND_PACKAGES_MAX: usize = 10;
 
-pub(super) fn repository_table(snapshot: &SiteSnapshot<'_>) -> Markup {
+/// Returns the table of the repositories that the site's clients use.
+pub fn repository_table(snapshot: &SiteSnapshot<'_>) -> Table {
     let row = |repo: &&RepositoryStatus| {
+        let mut name = Cell::text(&repo.name);
         // A repository without a `[repos.NAME]` section is named by its URL, and the node has no `/NAME/` path for it.
-        let name = if repo.name.contains('/') {
-            html!("{}", repo.name)
-        } else {
-            html!("{0}<small>http://{1}/{0}/</small>", repo.name, snapshot.status.node.address)
-        };
-        let upstream = match (&repo.metalink, repo.upstreams.as_slice()) {
-            (Some(metalink), all) => {
-                format!("{} listed by {metalink}", format_count_with_noun(all.len() as u64, "mirror"))
-            }
-            (None, [first]) => first.clone(),
-            (None, [first, rest @ ..]) => format!("{first} and {} more", rest.len()),
-            (None, []) => "–".into(),
-        };
+        if !repo.name.contains('/') {
+            name = name.with_note(&format!("http://{}/{}/", snapshot.status.node.address, repo.name));
+        }
+        let size = snapshot.repository_sizes.map(|sizes| sizes.get(&repo.name).copied());
+        let is_unused = repo.roots.is_empty() && matches!(size, Some(None | Some(0)));
+        let age = repo.newest_publication_time().map(|published| snapshot.now.since(published));
+        let packages = repo.has_parsed_package_index().then(|| repo.package_count());
         vec![
-            Cell::from_html(name),
-            state_cell(snapshot, repo),
-            snapshot
-                .repository_sizes
-                .get(&repo.name)
-                .map_or_else(Cell::unknown_value, |size| Cell::formatted_size(*size)),
+            name,
+            state_cell(snapshot, repo, is_unused),
+            size.flatten().map_or_else(Cell::unknown_value, Cell::formatted_size),
             savings_cell(snapshot, repo),
-            repo.newest_publication_time()
-                .map_or_else(Cell::unknown_value, |published| Cell::time_ago(snapshot.now.since(published))),
-            if repo.has_parsed_package_index() {
-                Cell::formatted_number(repo.package_count())
-            } else {
-                Cell::unknown_value()
-            },
-            Cell::text(&upstream),
+            age.map_or_else(Cell::unknown_value, Cell::time_ago),
+            packages.map_or_else(Cell::unknown_value, Cell::formatted_number),
+            Cell::optional_text(describe_upstreams(repo).as_deref()),
         ]
     };
     let repos = snapshot.status.site_repos();
-    if repos.is_empty() {
+    let cached = Number("Cached").shown_if(snapshot.repository_sizes.is_some());
+    let upstream = MinorProse("Upstream").shown_if(repos.iter().any(|repo| describe_upstreams(repo).is_some()));
+    let columns =
+        [Text("Repository"), Text("State"), cached, Minor("Saved"), Minor("Published"), Minor("Packages"), upstream];
+    Table::new("Repositories", &columns, repos.iter().map(row))
+}
+
+/// Describes the mirrors of a named repository.
+pub fn describe_upstreams(repo: &RepositoryStatus) -> Option<String> {
+    match (&repo.metalink, repo.upstreams.as_slice()) {
+        (Some(metalink), all) => {
+            Some(format!("{} listed by {metalink}", format_count_with_noun(all.len() as u64, "mirror")))
+        }
+        (None, [only]) => Some(only.clone()),
+        (None, [first, rest @ ..]) => Some(format!("{first} and {} more", rest.len())),
+        (None, []) => None,
+    }
+}
+
+pub(super) fn render_repositories(snapshot: &SiteSnapshot<'_>) -> Markup {
+    let table = repository_table(snapshot);
+    if table.rows.is_empty() {
         return render_small_print(html!("A repository appears here when a client first requests its metadata."));
     }
-    let columns =
-        [Text("Repository"), Text("State"), Number("Cached"), Minor("Saved"), Minor("Published"), Minor("Packages")];
-    let has_named_repository = repos.iter().any(|repo| repo.metalink.is_some() || !repo.upstreams.is_empty());
-    Table::new("Repositories", &columns)
-        .with_column_if(has_named_repository, MinorProse("Upstream"))
-        .with_rows(TABLE_ROWS_MAX, repos.iter().map(row))
-        .render()
+    table.render()
         + render_small_print(html!(
             "Sizes count the copy on each node. Savings are recorded by upstream host, so repositories on one host show \
              the same figure."
         ))
 }
 
-fn state_cell(snapshot: &SiteSnapshot<'_>, repo: &RepositoryStatus) -> Cell {
+fn state_cell(snapshot: &SiteSnapshot<'_>, repo: &RepositoryStatus, is_unused: bool) -> Cell {
     let server_of = |url: &str| Url::parse(url).ok().map(|url| host_and_port(&url));
-    let is_unused = repo.roots.is_empty() && snapshot.repository_sizes.get(&repo.name).is_none_or(|size| *size == 0);
     match snapshot.status.repository_state(snapshot.health, repo, server_of) {
-        RepositoryState::Unreachable => Cell::badge("unreachable", "warn"),
-        RepositoryState::MirrorDown => Cell::badge("mirror down", ""),
-        RepositoryState::Working if is_unused => Cell::badge("unused", ""),
-        RepositoryState::Working => Cell::badge("working", "good"),
+        RepositoryState::Unreachable => Cell::badge("unreachable", Severity::Warning),
+        RepositoryState::MirrorDown => Cell::badge("mirror down", Severity::Plain),
+        RepositoryState::Working if is_unused => Cell::badge("unused", Severity::Plain),
+        RepositoryState::Working => Cell::badge("working", Severity::Good),
     }
 }
 
@@ -91,14 +93,16 @@ fn savings_cell(snapshot: &SiteSnapshot<'_>, repo: &RepositoryStatus) -> Cell {
         .map_or_else(Cell::unknown_value, Cell::formatted_size)
 }
 
-pub(super) fn render_popular_packages(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
+/// Returns the table of the most requested packages.
+pub fn popular_package_table(snapshot: &SiteSnapshot<'_>) -> Table {
     let row = |package: &PopularPackage| {
         let copies = if package.copies == 0 { Cell::unknown_value() } else { Cell::formatted_number(package.copies) };
         let requests = Cell::formatted_number(package.demand.max(1.0).round() as u64);
-        vec![Cell::from_html(link_to_why_page(&package.name, package.display_name())), requests, copies]
+        let name = package.display_name();
+        vec![Cell::new(name, link_to_why_page(&package.name, name)), requests, copies]
     };
-    let table = Table::new("Popular packages", &[Text("Package"), Number("Recent requests"), Number("Copies")]);
-    table.with_rows(limit, snapshot.status.popular.iter().take(limit).map(row)).render()
+    let columns = [Text("Package"), Number("Recent requests"), Number("Copies")];
+    Table::new("Popular packages", &columns, snapshot.status.popular.iter().map(row))
 }
 
 pub(super) fn render_prefetcher_progress(snapshot: &SiteSnapshot<'_>) -> Markup {

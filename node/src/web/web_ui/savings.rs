@@ -37,7 +37,7 @@ impl TrafficRow {
             Cell::formatted_number(self.requests),
             Cell::formatted_size(self.sent),
             Cell::formatted_size(self.saved),
-            Cell::percent(share),
+            share.map_or_else(Cell::unknown_value, Cell::percent),
         ]
     }
 
@@ -52,29 +52,29 @@ impl TrafficRow {
 
 /// Adds up to two footer rows to `table`. The first row is labelled `remainder`, and shows any part of `total` that
 /// `rows` do not account for. The last row shows `total`.
-pub(super) fn with_remainder_and_total_rows<'a>(
-    mut table: Table<'a>,
+pub(super) fn with_remainder_and_total_rows(
+    mut table: Table,
     rows: impl Iterator<Item = TrafficRow>,
     total: &TrafficTotals,
     remainder: Markup,
-) -> Table<'a> {
+) -> Table {
     let rest = rows.fold(TrafficRow::from(total), TrafficRow::minus);
     if rest != TrafficRow::default() {
-        table = table.with_footer_row("other", &rest.into_cells(Cell::from_html(remainder)));
+        table = table.with_footer_row("other", rest.into_cells(Cell::from_html(remainder)));
     }
-    table.with_footer_row("total", &TrafficRow::from(total).into_cells(Cell::text("Total")))
+    table.with_footer_row("total", TrafficRow::from(total).into_cells(Cell::text("Total")))
 }
 
 fn render_savings_table(
-    caption: &str,
-    subject: &str,
+    caption: &'static str,
+    subject: &'static str,
     rows: &[(Cell, TrafficRow)],
     total: &TrafficTotals,
     remainder: Markup,
 ) -> Markup {
     let columns = [Text(subject), Minor("Requests"), Number("Sent to clients"), Number("Saved"), Minor("Share saved")];
     let cells = rows.iter().map(|(subject, amounts)| amounts.into_cells(subject.clone()));
-    let table = Table::new(caption, &columns).with_rows(TABLE_ROWS_MAX, cells);
+    let table = Table::new(caption, &columns, cells);
     with_remainder_and_total_rows(
         table,
         rows.iter().take(TABLE_ROWS_MAX).map(|(_, amounts)| *amounts),
