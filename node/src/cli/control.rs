@@ -93,9 +93,6 @@ pub(super) fn upload(
 ) -> anyhow::Result<Value> {
     let response =
         http_client::send_upload(&mut BufReader::new(connect(socket)?), path, write_body).map_err(request_error)?;
-    if response.status == 404 {
-        bail!("the running node is older than this command. Restart the node, and try again.");
-    }
     parse_json_response(&response)
 }
 

@@ -115,8 +115,8 @@ pub(super) fn remove_client(socket: &Path, client: &str, output: OutputFormat) -
         let mut text = format!("Removed {} from the list of clients.\n", replace_control_characters(&removed.name));
         if !removed.unanswered.is_empty() {
             text += &format!(
-                "These nodes are down or run an earlier version, and may list it again: {}\n\
-                 In that case, repeat this command when they are up and upgraded.\n",
+                "These nodes are down or did not respond, and may list it again: {}\n\
+                 In that case, repeat this command when they are up.\n",
                 replace_control_characters(&Vec::from_iter(removed.unanswered.clone()).join(", "))
             );
         }

@@ -220,7 +220,7 @@ fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(String, I
     if address.starts_with("localhost:") || address.parse().is_ok_and(|node: SocketAddr| node.ip().is_loopback()) {
         return None;
     }
-    // Nodes of older versions do not serve their own binary for download, so there may be no installation command.
+    // If the node cannot describe its own binary, there is no installation command.
     let binary_info: Option<BinaryInfo> = request_node_api(socket, "GET", Endpoint::BinaryInfo.path()).ok();
     let lines = InstallAndSetupCommands {
         install: binary_info.as_ref().map(|binary_info| node_install_command(&token.to_text(), &address, binary_info)),

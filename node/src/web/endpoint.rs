@@ -81,7 +81,7 @@ endpoints! {
     Drain           "/-/api/drain",       Unlisted("GET, HEAD, POST, DELETE"), Operator, Own;
 }
 
-/// The query that reduces [`Endpoint::Status`] to the members of the site. Earlier versions ignore it.
+/// The query that reduces [`Endpoint::Status`] to the members of the site.
 pub const MEMBERS_QUERY: &str = "members";
 
 struct AccessRule {

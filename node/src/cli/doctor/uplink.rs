@@ -16,7 +16,7 @@ const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) fn check_uplink(config: &Config, is_service: bool) -> Vec<Finding> {
     let path = Endpoint::CheckUplink.path();
     let of_node = control::request_with_timeout(&config.socket, "POST", path, Some(NODE_RESPONSE_TIMEOUT));
-    // The node can be stopped, or of an earlier version.
+    // The node can be stopped.
     let without_node = |_| UplinkCheck { proxy: check_parent_proxy(config, Vec::new()), download: None };
     let check: UplinkCheck = of_node.and_then(parse_node_response).unwrap_or_else(without_node);
     let may_need_proxy = check.proxy == ParentProxyCheck::NotConfigured && !matches!(check.download, Some(Ok(_)));
