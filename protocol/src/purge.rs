@@ -23,9 +23,6 @@ const REMEMBERED_PURGES_MAX: usize = 256;
 const REMEMBERED_PREFIX_PURGES_MAX: usize = 16;
 /// How long the node that issued a purge waits for the other nodes to report their results.
 const PURGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum interval between two purges by URL prefix that this node sends. Nodes of earlier versions drop such
-/// purges beyond five per second, and then ban the sender.
-const PREFIX_PURGE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// The maximum number of purges issued by this node that can wait for the peers' results at the same time.
 const PURGES_AWAITING_PEERS_MAX: usize = 64;
 /// The maximum number of purges from peers that this node applies at the same time. Further purges are ignored.
@@ -36,9 +33,6 @@ const CONCURRENT_LOCAL_PURGES_MAX: usize = REMEMBERED_PURGES_MAX;
 pub(crate) struct PurgeTracker {
     history: VecDeque<RememberedPurge>,
     pending: BTreeMap<u64, PurgeAwaitingPeers>,
-    unsent: Vec<UnsentPurge>,
-    /// The earliest time at which another purge by URL prefix can be sent.
-    next_prefix_purge_at: Option<Instant>,
     /// The purges being applied, each with the peer that is waiting for the result, if any.
     applying: BTreeMap<u64, Option<NodeId>>,
 }
@@ -62,15 +56,6 @@ impl RememberedPurge {
     }
 }
 
-/// A purge issued by this node that is waiting for `PREFIX_PURGE_INTERVAL_MIN` to pass.
-#[derive(Debug)]
-struct UnsentPurge {
-    purge: Purge,
-    peers: Vec<NodeId>,
-    issued_at: Instant,
-    send_at: Instant,
-}
-
 /// A purge issued by this node that is still collecting responses.
 #[derive(Debug)]
 struct PurgeAwaitingPeers {
@@ -90,37 +75,20 @@ impl PurgeTracker {
         now: Instant,
         purge: (u64, PurgeTarget, PurgeCause),
         wait_for_results: bool,
-        (mut peers, members): (Vec<NodeId>, Vec<NodeId>),
+        (peers, members): (Vec<NodeId>, Vec<NodeId>),
         out: &mut Outbox,
     ) {
         let (id, target, cause) = purge;
         let response = wait_for_results && self.pending.len() < PURGES_AWAITING_PEERS_MAX;
-        let mut send_at = now;
-        if matches!(target, PurgeTarget::Below(_)) && !peers.is_empty() {
-            if self.unsent.len() < PURGES_AWAITING_PEERS_MAX {
-                send_at = self.next_prefix_purge_at.map_or(now, |next| next.max(now));
-                self.next_prefix_purge_at = Some(send_at + PREFIX_PURGE_INTERVAL_MIN);
-            } else {
-                peers.clear();
-            }
-        }
         if wait_for_results {
             let (waiting, silent) = members.into_iter().partition(|member| response && peers.contains(member));
-            let until = send_at + PURGE_RESPONSE_TIMEOUT;
+            let until = now + PURGE_RESPONSE_TIMEOUT;
             self.pending.insert(id, PurgeAwaitingPeers { waiting, silent, nodes: 0, objects: 0, until });
         }
         let purge = Purge { id, age: 0, cause, response, target: target.clone() };
-        self.unsent.push(UnsentPurge { purge, peers, issued_at: now, send_at });
-        self.send_due_purges(now, out);
+        peers.into_iter().for_each(|peer| out.send(peer, Message::Purge(purge.clone())));
         self.add_to_history(RememberedPurge { id, target, cause, recorded_at: now, age_when_recorded: Duration::ZERO });
         self.finish_purge_if_complete(id, out);
-    }
-
-    fn send_due_purges(&mut self, now: Instant, out: &mut Outbox) {
-        for UnsentPurge { purge, peers, issued_at, .. } in self.unsent.extract_if(.., |unsent| unsent.send_at <= now) {
-            let purge = Purge { age: saturating_millis(now.since(issued_at)), ..purge };
-            peers.into_iter().for_each(|peer| out.send(peer, Message::Purge(purge.clone())));
-        }
     }
 
     /// Handles a purge received from a peer, which may be forwarding it for another node.
@@ -203,7 +171,6 @@ impl PurgeTracker {
 
     /// Stops waiting for purge results from a peer that has disconnected or left the site.
     pub(crate) fn peer_disconnected(&mut self, peer: NodeId, out: &mut Outbox) {
-        self.unsent.iter_mut().for_each(|unsent| unsent.peers.retain(|receiver| *receiver != peer));
         let affected: Vec<u64> = self
             .pending
             .iter()
@@ -220,14 +187,12 @@ impl PurgeTracker {
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let timeouts = self.pending.values().map(|pending_purge| pending_purge.until);
-        timeouts.chain(self.unsent.iter().map(|unsent| unsent.send_at)).min()
+        self.pending.values().map(|pending_purge| pending_purge.until).min()
     }
 
-    /// Sends the purges that are due. Also reports the results of this node's purges for which some peers have not
-    /// responded in time, and stops waiting for those peers.
+    /// Reports the results of this node's purges for which some peers have not responded in time, and stops waiting for
+    /// those peers.
     pub(crate) fn run_due_timers(&mut self, now: Instant, out: &mut Outbox) {
-        self.send_due_purges(now, out);
         let timed_out: Vec<u64> =
             self.pending.iter().filter(|(_, pending_purge)| pending_purge.until <= now).map(|(id, _)| *id).collect();
         for id in timed_out {
@@ -340,35 +305,28 @@ mod tests {
     }
 
     #[test]
-    fn burst_of_prefix_purges_is_sent_at_four_per_second_and_the_excess_is_reported() {
+    fn burst_of_prefix_purges_is_sent_and_the_excess_is_reported_as_unconfirmed() {
         let mut tracker = PurgeTracker::default();
         let mut out = Outbox::default();
         let peer = alloc::vec![node(2)];
-        let mut sent_at = Vec::new();
+        let mut sent = 0;
         let mut unconfirmed = 0;
-        let mut now = instant_at(0);
         for id in 0..130 {
             let purge = (id, prefix_target(id), PurgeCause::Purged);
-            tracker.send_to_peers(now, purge, true, (peer.clone(), peer.clone()), &mut out);
+            tracker.send_to_peers(instant_at(0), purge, true, (peer.clone(), peer.clone()), &mut out);
         }
-        loop {
-            while let Some(output) = out.pop() {
-                match output {
-                    Output::Send { frame, .. } => {
-                        let Ok((Some(Message::Purge(purge)), _)) = Message::decode(&frame) else { panic!("{frame:?}") };
-                        assert_eq!(instant_at(purge.age), now, "the age includes the time in the queue");
-                        sent_at.push(now);
-                        tracker.handle_purge_response(node(2), purge.id, 1, &mut out);
-                    }
-                    Output::PurgeFinished { silent, .. } => unconfirmed += silent.len(),
-                    other => panic!("{other:?}"),
+        while let Some(output) = out.pop() {
+            match output {
+                Output::Send { frame, .. } => {
+                    let Ok((Some(Message::Purge(purge)), _)) = Message::decode(&frame) else { panic!("{frame:?}") };
+                    sent += 1;
+                    tracker.handle_purge_response(node(2), purge.id, 1, &mut out);
                 }
+                Output::PurgeFinished { silent, .. } => unconfirmed += silent.len(),
+                other => panic!("{other:?}"),
             }
-            let Some(deadline) = tracker.deadline() else { break };
-            now = deadline;
-            tracker.run_due_timers(now, &mut out);
         }
-        assert_eq!(sent_at, (0..65).map(|i| instant_at(i * 250)).collect::<Vec<_>>());
+        assert_eq!(sent, 130);
         assert_eq!(unconfirmed, 130 - PURGES_AWAITING_PEERS_MAX);
     }
 
