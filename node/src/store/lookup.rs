@@ -23,6 +23,10 @@ pub(super) const HIT_STATS_WRITE_INTERVAL: Duration = Duration::from_secs(60);
 /// updated only in memory.
 const UNWRITTEN_HIT_STATS_MAX: usize = 65_536;
 
+/// How long a hit waits to keep its object open. Downloads take the same lock to commit, and can hold it while the disk is
+/// busy.
+const KEEP_OPEN_WAIT_MAX: Duration = Duration::from_millis(100);
+
 impl Store {
     /// Returns the object for `key` if the store has kept it open since a recent request. Does not access the disk.
     pub fn lookup_open_object(&self, key: &KeyHash) -> Option<Arc<HotObject>> {
@@ -71,7 +75,7 @@ impl Store {
     /// Keeps an object open for later requests, unless its index entry or its file has since been replaced or removed.
     /// Blocks on the disk.
     pub(super) fn keep_object_open(&self, entry: &Arc<CacheEntry>, blob: &Arc<Blob>) {
-        let _entry_guard = self.lock_entry_changes();
+        let Some(_entry_guard) = self.0.entry_lock.try_lock_for(KEEP_OPEN_WAIT_MAX) else { return };
         let existing = self.0.index.look_up(&entry.key);
         if matches!(existing, Ok(Some(existing)) if existing.object == entry.object && existing.head == entry.head)
             && !blob.is_file_deleted()
