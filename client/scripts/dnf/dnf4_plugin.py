@@ -76,10 +76,13 @@ class Imirror(dnf.Plugin):
 
     def sack(self) -> None:
         """Runs after dnf has loaded the metadata, warns of old copies, and repairs dnf's saved mirror lists."""
-        if not self.handled:
-            return
+        if self.handled:
+            self.repair_cache('--after-loading')
+
+    def repair_cache(self, subcommand: str) -> None:
+        """Runs `dnf-cache`, unless the setup is being undone."""
         with contextlib.suppress(OSError):
-            subprocess.run([CACHE_PROGRAM, '--after-loading', self.base.conf.cachedir], check=False)
+            subprocess.run([CACHE_PROGRAM, subcommand, self.base.conf.cachedir], check=False)
 
     def change(self, repo: Any, key: str, value: str) -> None:
         """Changes a setting. For a URL, it records the old value and the first new URL, and watches for headers."""
@@ -116,6 +119,8 @@ class Imirror(dnf.Plugin):
         try:
             conf = self.base.conf
             self.release_new_logins()
+            if conf.cacheonly and stage == 'loading':
+                self.repair_cache('--before-cache-only')
             repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in self.handled}
             if self.handled and not repos or conf.cacheonly or not os.access(PROGRAM, os.X_OK):
                 return

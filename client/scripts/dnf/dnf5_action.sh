@@ -128,7 +128,14 @@ apply_change() {
 [ "$1" != packages ] || has_deferred_downloads || exit 0
 replies='' directories='' kept=''
 query_options cacheonly
-case $reply in *'"value": "none"'*) ;; *) exit ;; esac
+case $reply in
+  *'"value": "none"'*) ;;
+  *)
+    query_options cachedir
+    for_each_option "$reply" save_directories
+    exec "$HERE/dnf-cache" --before-cache-only "$directories" </dev/null >/dev/null 2>&4
+    ;;
+esac
 query_options pluginpath cachedir system_cachedir optional_metadata_types reposdir
 for_each_option "$reply" save_directories
 for name in basearch releasever; do call_dnf get vars "\"name\":\"$name\""; done

@@ -22,11 +22,12 @@ add_report_url() {
 
 # Warns if dnf has just loaded an old copy. The repository's file then stays, with `-` as its run, so that the next run
 # expires the metadata.
-# Reads $statuses, $empty_reports and the variables of `for_each_run`.
+# Reads $subcommand, $statuses, $empty_reports and the variables of `for_each_run`.
 examine_run() {
   [ "${run:--}" != - ] || return 0
   if [ "$statuses" = "$empty_reports" ] || { copies=$(print_old_copies "$run") && [ -z "$copies" ]; }; then
-    true >"$file"
+    # After a failed load, the metadata can be incomplete, so the next run must still expire it.
+    [ "$subcommand" != --after-loading ] || true >"$file"
   else
     printf '%s\n' "$node - $directory ${copies:+$own_metadata}" >"$file"
     [ -z "$copies" ] || print_stale_warning "repository ${file##*/imirror-}" >&3
@@ -38,6 +39,7 @@ examine_run() {
 # a machine that has never had current metadata.
 # Reads the variables of `for_each_run`.
 age_metadata() {
+  [ "$run" = - ] || return 0
   touch -c -d '1 month ago' "${file%/*}/$directory"/repodata/*primary*
   [ "$own_metadata" = none ] || return 0
   rm -f "${file%/*}/$directory/$REPOMD"
@@ -54,7 +56,9 @@ report_old_copies() { # CACHE
   for_each_run "$1" examine_run
 } 3>&2 2>/dev/null
 
-if [ "$1" = --after-loading ]; then
+# dnf calls no hook after a failed load, so a command that uses only the cache examines that run first.
+subcommand=$1
+if [ "$1" = --after-loading ] || [ "$1" = --before-cache-only ]; then
   report_old_copies "$2"
   for_each_run "$2" age_metadata
 fi

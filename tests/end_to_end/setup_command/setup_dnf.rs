@@ -421,6 +421,14 @@ fn cache_only_check_for_updates_exits_as_it_does_directly_after_an_old_copy() {
                 assert_eq!(status, expected, "{system:?}: {prepare} {option}");
             }
         }
+
+        // dnf calls no hook after a load in which a later repository has failed.
+        let output = lab.client.sh(&format!(
+            "rm -rf /var/cache/*dnf*
+             {dnf} --repofrompath=missing,file:///missing --repo=missing makecache 2>&1 && exit 1
+             {dnf} -C check-update 2>&1 || echo status $?"
+        ));
+        assert!(output.contains("Updates may be missing") && output.ends_with("status 1\n"), "{system:?}: {output}");
     }
 }
 
