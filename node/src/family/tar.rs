@@ -1,16 +1,15 @@
-//! A streaming reader for tar archives (tar(5)). It supports ustar and the long file names of pax and GNU.
+//! Reads the files of a tar archive as a stream.
 
-use std::io::{self, BufRead, Read};
+use std::cell::Cell;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
-const BLOCK_BYTES: usize = 512;
+use tar::{Archive, EntryType};
 
-/// Maximum length of a GNU long file name, in bytes.
-const LONG_NAME_BYTES_MAX: usize = 4096;
-/// Maximum size of a pax extended header, in bytes.
-const PAX_HEADER_BYTES_MAX: u64 = 64 * 1024;
+/// The limit for everything between two files. The library reads extended headers of any size into memory.
+const HEADER_BYTES_MAX: u64 = 256 * 1024;
 
 /// Calls `on_file` with the path and content of every regular file. `on_file` does not have to read the content. Zero
-/// blocks are skipped wherever they occur, so that concatenated archives work.
+/// blocks are skipped, so that concatenated archives work.
 ///
 /// # Errors
 /// Fails if the input is not a tar archive or is truncated, or if `on_file` fails.
@@ -18,137 +17,37 @@ pub fn for_each_file(
     mut input: impl BufRead,
     mut on_file: impl FnMut(&str, &mut dyn BufRead) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut is_archive = false;
-    // Extended headers apply to the next file in the archive.
-    let mut next = ExtendedHeader::default();
-    while let Some(block) = read_block(&mut input)? {
-        if block.iter().all(|b| *b == 0) {
-            is_archive = true;
-            continue;
-        }
-        let header = Header::parse(&block)?;
-        is_archive = true;
-        let size = match header.kind {
-            b'0' | 0 | b'7' => next.size.unwrap_or(header.size),
-            _ => header.size,
-        };
-        let mut content = input.by_ref().take(size);
-        match header.kind {
-            b'0' | 0 | b'7' => {
-                let path = std::mem::take(&mut next).path.unwrap_or(header.path);
-                on_file(&path, &mut content)?;
-            }
-            b'x' => next.apply_pax_records(&read_extended_header_data(&mut content, PAX_HEADER_BYTES_MAX)?),
-            b'L' => {
-                next.path =
-                    Some(parse_text_field(&read_extended_header_data(&mut content, LONG_NAME_BYTES_MAX as u64)?))
-            }
-            // Global pax headers and GNU long link targets are not needed.
-            b'g' | b'K' => {}
-            _ => next = ExtendedHeader::default(),
-        }
-        let remaining = content.limit();
-        if io::copy(&mut content, &mut io::sink())? != remaining {
-            return Err(invalid_data_error("the tar archive is truncated"));
-        }
-        let padding = size.next_multiple_of(BLOCK_BYTES as u64) - size;
-        if io::copy(&mut input.by_ref().take(padding), &mut io::sink())? != padding {
-            return Err(invalid_data_error("the tar archive is truncated"));
+    if input.fill_buf()?.is_empty() {
+        return Err(io::Error::new(ErrorKind::InvalidData, "the tar archive is empty"));
+    }
+    let allowance = Cell::new(HEADER_BYTES_MAX);
+    let mut archive = Archive::new(LimitedReader { input, allowance: &allowance });
+    archive.set_ignore_zeros(true);
+    for entry in archive.entries()? {
+        let entry = entry?;
+        allowance.set(HEADER_BYTES_MAX);
+        if matches!(entry.header().entry_type(), EntryType::Regular | EntryType::Continuous) {
+            allowance.set(HEADER_BYTES_MAX.saturating_add(entry.size()));
+            let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+            on_file(&path, &mut BufReader::new(entry))?;
         }
     }
-    if is_archive { Ok(()) } else { Err(invalid_data_error("not a valid tar archive")) }
+    Ok(())
 }
 
-/// Values from pax or GNU extended headers that override the next file's header.
-#[derive(Default)]
-struct ExtendedHeader {
-    path: Option<String>,
-    size: Option<u64>,
+/// Fails once it has used up its `allowance` of bytes.
+struct LimitedReader<'a, R> {
+    input: R,
+    allowance: &'a Cell<u64>,
 }
 
-impl ExtendedHeader {
-    /// Parses pax records of the form `LENGTH KEY=VALUE\n`, where `LENGTH` covers the whole record.
-    fn apply_pax_records(&mut self, mut records: &[u8]) {
-        while let Some(space) = records.iter().position(|b| *b == b' ') {
-            let length = std::str::from_utf8(&records[..space]).ok().and_then(|digits| digits.parse::<usize>().ok());
-            let Some(record) = length.and_then(|length| records.get(space + 1..length)) else { return };
-            records = &records[space + 1 + record.len()..];
-            let Some((key, value)) = record.iter().position(|b| *b == b'=').map(|at| record.split_at(at)) else {
-                return;
-            };
-            let value = value[1..].strip_suffix(b"\n").unwrap_or(&value[1..]);
-            match key {
-                b"path" => self.path = Some(parse_text_field(value)),
-                b"size" => self.size = parse_text_field(value).parse().ok(),
-                _ => {}
-            }
-        }
+impl<R: Read> Read for LimitedReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        let too_long = || io::Error::new(ErrorKind::InvalidData, "a header in the tar archive is too long");
+        self.allowance.set(self.allowance.get().checked_sub(count as u64).ok_or_else(too_long)?);
+        Ok(count)
     }
-}
-
-struct Header {
-    path: String,
-    size: u64,
-    kind: u8,
-}
-
-impl Header {
-    fn parse(block: &[u8; BLOCK_BYTES]) -> io::Result<Self> {
-        // The checksum is calculated with the checksum field itself treated as spaces.
-        let sum: u64 =
-            block.iter().enumerate().map(|(i, b)| if (148..156).contains(&i) { 32 } else { u64::from(*b) }).sum();
-        if parse_number_field(&block[148..156]) != Some(sum) {
-            return Err(invalid_data_error("a header in the tar archive is damaged"));
-        }
-        let name = parse_text_field(&block[..100]);
-        let prefix =
-            if block[257..].starts_with(b"ustar\0") { parse_text_field(&block[345..500]) } else { String::new() };
-        let path = if prefix.is_empty() { name } else { format!("{prefix}/{name}") };
-        let size = parse_number_field(&block[124..136])
-            .ok_or_else(|| invalid_data_error("a file in the tar archive has no valid length"))?;
-        Ok(Self { path, size, kind: block[156] })
-    }
-}
-
-/// Reads the next block. Returns `None` at the end of the input.
-fn read_block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
-    let mut block = Vec::with_capacity(BLOCK_BYTES);
-    input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
-    match block.len() {
-        0 => Ok(None),
-        _ => block.try_into().map(Some).map_err(|_| invalid_data_error("the tar archive is truncated")),
-    }
-}
-
-fn read_extended_header_data(content: &mut impl Read, max_bytes: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    content.take(max_bytes + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 <= max_bytes {
-        Ok(bytes)
-    } else {
-        Err(invalid_data_error(&format!("a file name in the tar archive exceeds {max_bytes} bytes")))
-    }
-}
-
-/// Decodes a NUL-terminated string.
-fn parse_text_field(bytes: &[u8]) -> String {
-    let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
-    String::from_utf8_lossy(&bytes[..end]).into_owned()
-}
-
-/// Parses a numeric field, which is either octal or, for large values, in GNU's big-endian binary format.
-fn parse_number_field(field: &[u8]) -> Option<u64> {
-    if let [0x80, rest @ ..] = field {
-        let (high, low) = rest.split_at(rest.len().checked_sub(8)?);
-        return high.iter().all(|b| *b == 0).then(|| low.iter().fold(0, |n, b| n << 8 | u64::from(*b)));
-    }
-    let digits = field.trim_ascii_start();
-    let digits = &digits[..digits.iter().take_while(|b| (b'0'..=b'7').contains(b)).count()];
-    u64::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()
-}
-
-fn invalid_data_error(message: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
@@ -156,6 +55,8 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    const BLOCK_BYTES: usize = 512;
 
     /// Builds one tar entry. `kind` is the type flag in its header.
     pub(crate) fn build_tar_entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
@@ -235,7 +136,10 @@ pub(crate) mod tests {
             assert!(read_archive(&tampered).is_err(), "{at}");
         }
         assert!(read_archive(b"").is_err() && read_archive(&[b'x'; 2048]).is_err());
-        assert!(read_archive(&build_tar_entry("x", b'x', &vec![b' '; 100_000])).is_err(), "an oversized pax header");
+        for kind in [b'x', b'L'] {
+            let oversized = [build_tar_entry("x", kind, &vec![b'a'; 300_000]), valid.clone()].concat();
+            assert!(read_archive(&oversized).unwrap_err().to_string().contains("too long"));
+        }
         let mut huge = build_tar_entry("a", b'0', b"");
         huge[124..136].copy_from_slice(&[0x80, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
         huge[148..156].fill(b' ');
