@@ -106,8 +106,7 @@ impl ToolSetupPlan {
         self.test_requests.push(TestRequest { prefix, sources, path: "/v2/".to_owned() });
     }
 
-    /// Adds a request that tests whether the node can serve files from `host` by a digest of this `algorithm`, which
-    /// older nodes cannot.
+    /// Adds a request that tests whether the node can serve files from `host` by a digest of this `algorithm`.
     pub(super) fn add_by_digest_test_request(&mut self, name: String, algorithm: Algorithm, host: &str) {
         let hex = "00".repeat(algorithm.digest_len());
         self.add_test_request(name, host, format!("/by-digest/{}:{hex}/{host}/", algorithm.name()));

@@ -31,7 +31,6 @@ pub(crate) enum PeerQuery {
     /// Sends the list of known nodes, and requests the peer's list and statistics in a message of the same type.
     RosterAndStatistics(Box<RosterAndStatisticsMessage>),
     /// Requests the peer's logged requests and events for the files that match a name, for `imirror why`.
-    /// Nodes of earlier versions decline this query for a visitor, because they cannot omit private requests.
     FileHistory(String, Audience),
     /// Requests the peer's cached files that match a pattern, for `imirror list`.
     MatchingFiles(FileListQuery),

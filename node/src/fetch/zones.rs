@@ -19,9 +19,7 @@
 //! 4. This module asks the parent zone to download the file, or tries another zone if upstream is unreachable. It also
 //!    records why the source was chosen, for `imirror why`.
 //!
-//! Timeouts for a peer grow with the round-trip time to that peer (`protocol/src/response_times.rs`). A node sends
-//! messages about zones only to peers that have sent a zone report, which shows that they support zones. Nodes that run
-//! an earlier version therefore never receive these messages, and remain members of the site.
+//! Timeouts for a peer grow with the round-trip time to that peer (`protocol/src/response_times.rs`).
 
 use std::sync::Arc;
 

@@ -39,8 +39,8 @@ impl PeerRequestCounts {
     }
 
     /// Returns the sum of this node's counts and those of its peers. `gossiped` has the site's counts according to
-    /// gossip, which includes the nodes of earlier versions that do not respond to the query. Both sums can lack some
-    /// nodes, so the higher one is used.
+    /// gossip, which includes the nodes that have not responded to the query. Both sums can lack some nodes,
+    /// so the higher one is used.
     pub(super) fn site_totals(
         &self,
         own: &NodeRequestCounts,

@@ -30,8 +30,8 @@ const CLIENT_LISTS_TTL: Duration = Duration::from_secs(60);
 pub(super) type PeerClientLists = tokio::sync::Mutex<BTreeMap<NodeId, (Instant, Vec<ClientStatistics>)>>;
 
 impl SiteStatistics {
-    /// Adds the clients that were left out of `status` to its lists. Nodes that are down or run an earlier version
-    /// contribute only their most recent clients.
+    /// Adds the clients that were left out of `status` to its lists. Nodes that are down contribute only their most
+    /// recent clients.
     pub(crate) async fn complete_client_lists(&self, status: &mut Status) {
         let truncated_reports = status.site.nodes.iter_mut().filter_map(|node| {
             let report = node.report.as_mut().filter(|report| report.clients.len() >= STATUS_CLIENTS_MAX)?;

@@ -75,7 +75,7 @@ pub struct ListedNode {
     pub zone: String,
     /// The node's share of its zone's clients, relative to the other nodes' weights.
     pub weight: u32,
-    /// Whether the node serves a signed node list. Nodes of earlier versions do not.
+    /// Always true. Clients of 0.15.0 need this field.
     pub signs: bool,
 }
 
