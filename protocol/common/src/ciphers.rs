@@ -5,6 +5,7 @@ use rustls::CipherSuite::{
     TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
     TLS13_CHACHA20_POLY1305_SHA256,
 };
+use rustls::NamedGroup;
 use rustls::crypto::CryptoProvider;
 
 /// The cipher that is faster on a CPU.
@@ -38,6 +39,8 @@ impl PreferredCipher {
         ];
         #[expect(deprecated, reason = "ring lacks post-quantum key exchange, but aws-lc is a much larger C library")]
         let mut provider = rustls::crypto::ring::default_provider();
+        // rustls prefers P-384, which takes many times the CPU time, and a further round trip if a server lacks it.
+        provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
         if self == Self::ChaCha20 {
             provider.cipher_suites.sort_by_key(|suite| !chacha_suites.contains(&suite.suite()));
         }
@@ -48,6 +51,11 @@ impl PreferredCipher {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn handshake_offers_x25519_first() {
+        assert_eq!(PreferredCipher::Aes.crypto_provider().kx_groups[0].name(), NamedGroup::X25519);
+    }
 
     #[test]
     fn preferred_cipher_comes_first_in_each_tls_version_and_no_suite_is_lost() {
