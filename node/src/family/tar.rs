@@ -5,8 +5,8 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
 use tar::{Archive, EntryType};
 
-/// The limit for everything between two files. The library reads extended headers of any size into memory.
-const HEADER_BYTES_MAX: u64 = 256 * 1024;
+/// The limit for the headers and padding between two files. The library reads extended headers of any size into memory.
+const HEADER_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Calls `on_file` with the path and content of every regular file. `on_file` does not have to read the content. Zero
 /// blocks are skipped, so that concatenated archives work.
@@ -136,8 +136,8 @@ pub(crate) mod tests {
             assert!(read_archive(&tampered).is_err(), "{at}");
         }
         assert!(read_archive(b"").is_err() && read_archive(&[b'x'; 2048]).is_err());
-        for kind in [b'x', b'L'] {
-            let oversized = [build_tar_entry("x", kind, &vec![b'a'; 300_000]), valid.clone()].concat();
+        for kind in *b"xL" {
+            let oversized = [build_tar_entry("x", kind, &vec![b'a'; 5_000_000]), valid.clone()].concat();
             assert!(read_archive(&oversized).unwrap_err().to_string().contains("too long"));
         }
         let mut huge = build_tar_entry("a", b'0', b"");
