@@ -22,12 +22,11 @@ add_report_url() {
 
 # Warns if dnf has just loaded an old copy. The repository's file then stays, with `-` as its run, so that the next run
 # expires the metadata.
-# Reads $subcommand, $statuses, $empty_reports and the variables of `for_each_run`.
+# Reads $statuses, $empty_reports and the variables of `for_each_run`.
 examine_run() {
   [ "${run:--}" != - ] || return 0
   if [ "$statuses" = "$empty_reports" ] || { copies=$(print_old_copies "$run") && [ -z "$copies" ]; }; then
-    # After a failed load, the metadata can be incomplete, so the next run must still expire it.
-    [ "$subcommand" != --after-loading ] || true >"$file"
+    true >"$file"
   else
     printf '%s\n' "$node - $directory ${copies:+$own_metadata}" >"$file"
     [ -z "$copies" ] || print_stale_warning "repository ${file##*/imirror-}" >&3
@@ -39,27 +38,37 @@ examine_run() {
 # a machine that has never had current metadata.
 # Reads the variables of `for_each_run`.
 age_metadata() {
-  [ "$run" = - ] || return 0
   touch -c -d '1 month ago' "${file%/*}/$directory"/repodata/*primary*
   [ "$own_metadata" = none ] || return 0
   rm -f "${file%/*}/$directory/$REPOMD"
   printf '%s\n' "$node - $directory" >"$file"
 } 2>/dev/null
 
-# Examines the runs of all repositories. One process normally shows that all their reports are empty.
+# Like `examine_run` and `age_metadata`, before a command that uses only the cache. dnf calls no hook after a failed load.
+# The file stays, because its run may still be loading, and the next run must expire its metadata in any case.
+# Reads $statuses, $empty_reports and the variables of `for_each_run`.
+examine_unfinished_run() {
+  [ "${run:--}" != - ] && [ "$statuses" != "$empty_reports" ] || return 0
+  if [ "$statuses" = "${statuses%000}" ] && copies=$(print_old_copies "$run"); then
+    [ -n "$copies" ] || return 0
+    print_stale_warning "repository ${file##*/imirror-}" >&3
+  fi
+  [ "$own_metadata" != none ] || rm -f "${file%/*}/$directory/$REPOMD"
+}
+
+# Examines the runs of all repositories with COMMAND. One process normally shows that all their reports are empty.
 # Sets the variables of `for_each_run`.
-report_old_copies() { # CACHE
+report_old_copies() { # CACHE COMMAND
   report_urls='' empty_reports=''
   for_each_run "$1" add_report_url
   [ -n "$report_urls" ] || return 0
   statuses=$(split_lines "$report_urls" exec_curl --noproxy '*' --fail-early -m 2 -w '%{http_code}')
-  for_each_run "$1" examine_run
+  for_each_run "$1" "$2"
 } 3>&2 2>/dev/null
 
-# dnf calls no hook after a failed load, so a command that uses only the cache examines that run first.
-subcommand=$1
-if [ "$1" = --after-loading ] || [ "$1" = --before-cache-only ]; then
-  report_old_copies "$2"
+[ "$1" != --before-cache-only ] || report_old_copies "$2" examine_unfinished_run
+if [ "$1" = --after-loading ]; then
+  report_old_copies "$2" examine_run
   for_each_run "$2" age_metadata
 fi
 case $1 in
