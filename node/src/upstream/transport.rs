@@ -38,7 +38,7 @@ use crate::content::Url;
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::os::rate::RateLimiter;
-use crate::rules::access::{Admitted, InternalReach, Route, check_not_forwarding_private_file};
+use crate::rules::access::{Admitted, InternalReach, Route, check_not_forwarding_private_file, is_private_address};
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;
@@ -522,11 +522,16 @@ impl HttpTransport {
         let detour = Some(Detour { host, port, purpose: DetourPurpose::Tunnel, access, requester, timeout });
         let opened = self.detours.own_route_or_detour(detour, is_late, own, |it| ready(Ok(it)).boxed(), |_| false);
         let Connection { stream, hop } = opened.await?.into_inner();
-        *self.latest_tunnel.lock() = Some((admitted.clone(), loop_headers.clone()));
+        let is_internal = matches!(hop, NextHop::Direct(address) if is_private_address(address.ip()));
+        let mut latest = self.latest_tunnel.lock();
+        if !is_internal || latest.is_none() {
+            *latest = Some((admitted.clone(), loop_headers.clone()));
+        }
         Ok((stream, hop))
     }
 
-    /// Returns the arguments of the last successful call of [`Self::open_tunnel`].
+    /// Returns the arguments of the last successful call of [`Self::open_tunnel`]. A tunnel to an internal server shows
+    /// nothing about the uplink, so it replaces no other.
     pub(super) fn latest_tunnel(&self) -> Option<(Admitted, HeaderMap)> {
         self.latest_tunnel.lock().clone()
     }
