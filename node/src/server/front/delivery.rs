@@ -5,8 +5,8 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use http::header::LOCATION;
-use http::{HeaderMap, Method, StatusCode};
+use http::header::{LOCATION, RANGE};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::redirect::{is_followed_redirect, parse_location};
 
 use super::head::RawMessageHeaders;
@@ -44,15 +44,16 @@ pub(super) async fn check_for_redirect(service: &ClientService, client: IpAddr, 
     let Ok(admitted) = service.admit_lookup(client, Route::Probe, url) else {
         return DeliveryCheckResult::NotDelivered;
     };
-    let request = Request::new(Method::HEAD, url.clone(), HeaderMap::new(), Requester::for_all_clients(&admitted));
+    // Some servers redirect only a GET request.
+    let first_byte = HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0"))]);
+    let request = Request::new(Method::GET, url.clone(), first_byte, Requester::for_all_clients(&admitted));
     match service.upstreams.send(request).await {
         Ok(response) if is_followed_redirect(response.status) => {
             let target = response.headers.get(LOCATION).and_then(|location| parse_location(url, location.as_bytes()));
             target.map_or(DeliveryCheckResult::NotDelivered, DeliveryCheckResult::Redirected)
         }
-        // A URL that is signed for GET gives HEAD an error.
-        Ok(_) => DeliveryCheckResult::Delivered,
-        Err(_) => DeliveryCheckResult::NotDelivered,
+        Ok(response) if response.status.is_success() => DeliveryCheckResult::Delivered,
+        _ => DeliveryCheckResult::NotDelivered,
     }
 }
 
