@@ -50,9 +50,9 @@ const TEXT_PATTERNS: [&str; 10] = [
     r#"<project*<modelVersion>*|<metadata*<artifactId>*|{*"formatVersion"*"component"*"#,
 ];
 
-/// A project's page in a Python index contains one of these, as HTML and as JSON.
-const PYTHON_PAGE_MARKERS: [&str; 6] =
-    ["pypi:repository-version", "\"api-version\"", ">Links for ", ".whl", ".tar.gz", ".zip"];
+/// A project's page in a Python index contains one of these, as HTML and as JSON. They are separated by `|`.
+const PYTHON_PAGE_MARKERS: &str = "pypi:repository-version|\"api-version\"|>links for |.whl#|.whl\"|.whl'|.tar.gz#|\
+                                   .tar.gz\"|.tar.gz'|.zip#|.zip\"|.zip'";
 
 /// Returns whether a response may be an application's text or a private file. Only the server chooses the media type, and
 /// mirrors label nearly all their bytes as binary, so most downloads need no test.
@@ -79,8 +79,9 @@ pub fn has_repository_format(url: &Url, first_bytes: &[u8], is_whole: bool) -> b
     let text = String::from_utf8_lossy(skip_comments(first_bytes, &comments));
     if is_python_project_page(url) {
         // An application's page can repeat its URL.
-        let requested = percent_decode_str(url.as_str()).decode_utf8_lossy();
-        return PYTHON_PAGE_MARKERS.iter().any(|marker| text.contains(marker) && !requested.contains(marker));
+        let requested = percent_decode_str(url.as_str()).decode_utf8_lossy().to_lowercase();
+        let text = text.to_lowercase();
+        return PYTHON_PAGE_MARKERS.split('|').any(|marker| text.contains(marker) && !requested.contains(marker));
     }
     // An index can be empty. The others are the responses to a registry's version check and a node's health check.
     let is_trivial = is_whole && matches!(first_bytes.trim_ascii(), b"" | b"{}" | b"true" | b"ok");
@@ -181,6 +182,8 @@ mod tests {
         assert!(!is_recognised("/InRelease", b"<html>Staff\n-----BEGIN PGP PUBLIC KEY BLOCK-----\n"));
         assert!(!is_recognised("/InRelease", "©2027, for staff only".as_bytes()));
         assert!(!is_recognised("/a.whl/simple/a/", b"<html>/a.whl/simple/a/ is for staff only"));
+        assert!(!is_recognised("/a.WHL%23/simple/a/", b"<html>/a.whl#/simple/a/ is for staff only"));
+        assert!(!is_recognised("/simple/a/", b"<html><script>show(user.zipCode)</script>"));
     }
 
     #[test]

@@ -166,7 +166,8 @@ fn is_repository_file(url: &Url) -> bool {
 /// which would make a page that repeats its URL look binary.
 fn may_reach_application(url: &Url) -> bool {
     let decode = |text| percent_decode_str(text).decode_utf8_lossy().to_ascii_lowercase();
-    let path = decode(url.path());
+    // Some servers ignore what follows a semicolon.
+    let path = decode(url.path()).replace(';', "/");
     decode(url.as_str()).contains(char::is_control)
         || SCRIPT_PATTERNS.split(' ').any(|it| matches_wildcard_pattern(it, &path))
 }
@@ -196,9 +197,13 @@ mod tests {
     fn path_for_an_application_is_no_repository_file() {
         let is_file = |path: &str| is_repository_file(&Url::parse(&format!("http://example.org{path}")).unwrap());
         assert!(is_file("/ftp.example.pl/a_1_all.deb"));
-        for path in
-            ["/export.PHP/a_1_all.deb", "/cgi-bin/export/a_1_all.deb", "/%01/a_1_all.deb", "/mirrorlist?repo=%01"]
-        {
+        for path in [
+            "/export.PHP/a_1_all.deb",
+            "/export.jsp;a/a_1_all.deb",
+            "/cgi-bin/export/a_1_all.deb",
+            "/%01/a_1_all.deb",
+            "/mirrorlist?repo=%01",
+        ] {
             assert!(!is_file(path), "{path}");
         }
     }
