@@ -248,7 +248,9 @@ fn panel_lines(model: &ViewState, now: Timestamp, width: usize, height: usize) -
         lines.extend(table_lines(table, &layout, Some(selected), above_details - lines.len()));
         details = format!("{}/{}  {}", selected + 1, last + 1, layout.describe_omitted_parts(&table.rows[selected]));
     } else {
-        lines.push(Line::of(PANELS[model.panel].empty_message.to_owned().dim()));
+        let is_hidden = model.latest.as_ref().is_some_and(|snapshot| snapshot.status.details_hidden);
+        let message = if is_hidden { "Run `sudo imirror top` for details." } else { PANELS[model.panel].empty_message };
+        lines.push(Line::of(message.to_owned().dim()));
     }
 
     for (panel, table) in tables.iter().enumerate() {

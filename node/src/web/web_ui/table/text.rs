@@ -19,9 +19,9 @@ pub struct TextLayout<'a> {
 }
 
 impl Table {
-    /// Formats the table for a terminal that has `width` columns.
+    /// Formats the table for a terminal that has `width` columns. One long name does not displace the other columns.
     pub fn to_text(&self, width: usize) -> String {
-        let layout = TextLayout::new(self, width, usize::MAX, None);
+        let layout = TextLayout::new(self, width, width / 2, None);
         let rows: String = self.rows.iter().map(|row| layout.format_row(row) + "\n").collect();
         let hint = if layout.widths.len() < self.columns.len() { "(For all columns, add `| cat`.)\n" } else { "" };
         format!("{}\n{rows}{hint}", layout.format_headings())
