@@ -23,6 +23,7 @@ use rcgen::{
     PKCS_ED25519, PublicKeyData, SerialNumber,
 };
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group::X25519;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -133,7 +134,8 @@ impl Identity {
         let mut chain = vec![leaf.clone()];
         let secret = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
 
-        let provider = Arc::new(cipher.crypto_provider());
+        // With a choice, a rustls server spends a round trip to ask for P-384, which takes many times the CPU time.
+        let provider = Arc::new(CryptoProvider { kx_groups: vec![X25519], ..cipher.crypto_provider() });
         let authority = SiteCertificateAuthority::from_token(token)?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.certificate.clone())?;

@@ -276,17 +276,18 @@ fn tls_step_and_ca(name: &str, years: (i32, i32)) -> (ServerScriptStep, Vec<Cert
 
 /// Returns a step for a scripted server that starts TLS with this certificate.
 fn tls_step_with_certificate(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> ServerScriptStep {
-    let server = rustls::ServerConfig::builder_with_provider(Arc::new(
-        imirror_common::ciphers::PreferredCipher::Aes.crypto_provider(),
-    ))
-    .with_safe_default_protocol_versions()
-    .unwrap()
-    .with_no_client_auth()
-    .with_single_cert(
-        vec![certificate.der().clone()],
-        rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into()),
-    )
-    .unwrap();
+    let mut provider = imirror_common::ciphers::PreferredCipher::Aes.crypto_provider();
+    // Like most mirrors, accept the client's first key share instead of asking for P-384.
+    provider.kx_groups.truncate(1);
+    let server = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(
+            vec![certificate.der().clone()],
+            rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into()),
+        )
+        .unwrap();
     ServerScriptStep::Tls(Arc::new(server).into())
 }
 
