@@ -50,9 +50,9 @@ const TEXT_PATTERNS: [&str; 10] = [
     r#"<project*<modelVersion>*|<metadata*<artifactId>*|{*"formatVersion"*"component"*"#,
 ];
 
-/// A project's page in a Python index contains one of these, as HTML and as JSON. They are separated by `|`.
-const PYTHON_PAGE_MARKERS: &str = "pypi:repository-version|\"api-version\"|>links for |.whl#|.whl\"|.whl'|.tar.gz#|\
-                                   .tar.gz\"|.tar.gz'|.zip#|.zip\"|.zip'";
+/// A project's page in a Python index contains one of these, as HTML and as JSON.
+const PYTHON_PAGE_MARKERS: [&str; 6] =
+    ["pypi:repository-version", "\"api-version\"", ">Links for", ".whl", ".tar.gz", ".zip"];
 
 /// Returns whether a response may be an application's text or a private file. Only the server chooses the media type, and
 /// mirrors label nearly all their bytes as binary, so most downloads need no test.
@@ -80,8 +80,8 @@ pub fn has_repository_format(url: &Url, first_bytes: &[u8], is_whole: bool) -> b
     if is_python_project_page(url) {
         // An application's page can repeat its URL.
         let requested = percent_decode_str(url.as_str()).decode_utf8_lossy().to_lowercase();
-        let text = text.to_lowercase();
-        return PYTHON_PAGE_MARKERS.split('|').any(|marker| text.contains(marker) && !requested.contains(marker));
+        let is_shown = |marker: &&str| has_word(&text, marker) && !has_word(&requested, &marker.to_lowercase());
+        return PYTHON_PAGE_MARKERS.iter().any(is_shown);
     }
     // An index can be empty. The others are the responses to a registry's version check and a node's health check.
     let is_trivial = is_whole && matches!(first_bytes.trim_ascii(), b"" | b"{}" | b"true" | b"ok");
@@ -98,6 +98,11 @@ pub fn has_repository_format(url: &Url, first_bytes: &[u8], is_whole: bool) -> b
         || is_checksum
         || is_medium
         || patterns.any(|pattern| matches_wildcard_pattern(pattern, &text))
+}
+
+/// Returns whether `text` contains `word` without a further letter or digit after it.
+fn has_word(text: &str, word: &str) -> bool {
+    text.split(word).skip(1).any(|rest| !rest.starts_with(char::is_alphanumeric))
 }
 
 /// Recognises `media.1/media`, whose lines are the vendor, an identifier and the number of media.
@@ -145,6 +150,7 @@ mod tests {
             ("/v2/a/manifests/1", "{\n \"schemaVersion\": 2,\n \"mediaType\": \"a\""),
             ("/v2/a/tags/list", r#"{"name":"a","tags":["1"]}"#),
             ("/simple/a/", "<html><body><a href=\"a-1-py3-none-any.whl\">"),
+            ("/simple/a.zipfile/", "<a href=a-1.zip?expires=1>"),
             ("/simple/a/", r#"{"files":[],"meta":{"api-version":"1.1"}}"#),
             ("/noarch/repodata.json", r#"{"info":{"subdir":"noarch"},"packages":{}}"#),
             ("/a/@v/v1.0.0.mod", "// Deprecated\nmodule example.org/a\n"),
@@ -182,7 +188,7 @@ mod tests {
         assert!(!is_recognised("/InRelease", b"<html>Staff\n-----BEGIN PGP PUBLIC KEY BLOCK-----\n"));
         assert!(!is_recognised("/InRelease", "©2027, for staff only".as_bytes()));
         assert!(!is_recognised("/a.whl/simple/a/", b"<html>/a.whl/simple/a/ is for staff only"));
-        assert!(!is_recognised("/a.WHL%23/simple/a/", b"<html>/a.whl#/simple/a/ is for staff only"));
+        assert!(!is_recognised("/a.WHL/simple/a/", b"<html><a href=\"/a.whl\">For staff only"));
         assert!(!is_recognised("/simple/a/", b"<html><script>show(user.zipCode)</script>"));
     }
 
