@@ -414,8 +414,10 @@ impl Origin {
             .headers
             .get("if-range")
             .is_none_or(|v| Some(v) == page.etag.as_ref() || Some(v) == page.modified.as_ref());
-        let range =
-            request.headers.get("range").filter(|_| if_range_matches && page.misbehaviour != Misbehaviour::NoRanges);
+        let range = request
+            .headers
+            .get("range")
+            .filter(|_| page.status == 200 && if_range_matches && page.misbehaviour != Misbehaviour::NoRanges);
         let (start, end) = match range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-')) {
             Some((first, last)) => {
                 let end = last.parse::<usize>().map_or(total, |last| (last + 1).min(total));

@@ -66,7 +66,8 @@ impl AccessRules {
     pub fn reach_of_request(&self, admitted: &Admitted, method: &Method, url: &Url, has_body: bool) -> InternalReach {
         let route = admitted.facts().route;
         // No client receives the response to a probe.
-        let is_probe = matches!(route, Route::Probe | Route::Node) && method == Method::HEAD && url.query().is_none();
+        let is_probe =
+            (route == Route::Probe || (route == Route::Node && method == Method::HEAD)) && url.query().is_none();
         if route == Route::Private || is_probe || self.is_in_named_repository(url) {
             return InternalReach::Everywhere;
         }

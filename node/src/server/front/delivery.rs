@@ -52,7 +52,9 @@ pub(super) async fn check_for_redirect(service: &ClientService, client: IpAddr, 
             let target = response.headers.get(LOCATION).and_then(|location| parse_location(url, location.as_bytes()));
             target.map_or(DeliveryCheckResult::NotDelivered, DeliveryCheckResult::Redirected)
         }
-        Ok(response) if response.status.is_success() => DeliveryCheckResult::Delivered,
+        Ok(response) if response.status.is_success() || response.status == StatusCode::RANGE_NOT_SATISFIABLE => {
+            DeliveryCheckResult::Delivered
+        }
         _ => DeliveryCheckResult::NotDelivered,
     }
 }
