@@ -80,7 +80,7 @@ pub struct HttpTransport {
     /// Maximum size of one read from upstream: [`BYTES_PER_READ_MAX`], or less under a rate limit so that data arrives
     /// evenly.
     read_max: usize,
-    latest_tunnel: Mutex<Option<(Admitted, HeaderMap)>>,
+    latest_tunnels: Mutex<[Option<(Admitted, HeaderMap)>; 2]>,
 }
 
 impl HttpTransport {
@@ -108,7 +108,7 @@ impl HttpTransport {
             rate_limiter: Arc::new(RateLimiter::new(rate_limit)),
             detour_rate_limiter: Arc::new(RateLimiter::new(rate_limit)),
             read_max,
-            latest_tunnel: Mutex::default(),
+            latest_tunnels: Mutex::default(),
         }
     }
 
@@ -523,17 +523,13 @@ impl HttpTransport {
         let opened = self.detours.own_route_or_detour(detour, is_late, own, |it| ready(Ok(it)).boxed(), |_| false);
         let Connection { stream, hop } = opened.await?.into_inner();
         let is_internal = matches!(hop, NextHop::Direct(address) if is_private_address(address.ip()));
-        let mut latest = self.latest_tunnel.lock();
-        if !is_internal || latest.is_none() {
-            *latest = Some((admitted.clone(), loop_headers.clone()));
-        }
+        self.latest_tunnels.lock()[usize::from(is_internal)] = Some((admitted.clone(), loop_headers.clone()));
         Ok((stream, hop))
     }
 
-    /// Returns the arguments of the last successful call of [`Self::open_tunnel`]. A tunnel to an internal server shows
-    /// nothing about the uplink, so it replaces no other.
-    pub(super) fn latest_tunnel(&self) -> Option<(Admitted, HeaderMap)> {
-        self.latest_tunnel.lock().clone()
+    /// Returns the arguments of the last successful calls of [`Self::open_tunnel`] for an external and an internal server.
+    pub(super) fn latest_tunnels(&self) -> Vec<(Admitted, HeaderMap)> {
+        self.latest_tunnels.lock().iter().flatten().cloned().collect()
     }
 
     async fn open_own_tunnel(

@@ -243,10 +243,13 @@ impl UplinkChecks {
 
     /// dnf fetches its mirror list through a tunnel just before its metadata, and the list's server is no known mirror.
     async fn reaches_server_of_latest_tunnel(&self, failed: &Url, deadline: Instant) -> bool {
-        let Some((admitted, loop_headers)) = self.transport.latest_tunnel() else { return false };
-        let tunnel = self.transport.open_tunnel(&admitted, &loop_headers, PROBE_TIMEOUT);
-        matches!(timeout_at(deadline, tunnel).await, Ok(Ok(_)))
-            && self.shares_uplink(&admitted.facts().host, failed, deadline).await
+        let reaches = |(admitted, loop_headers): (Admitted, HeaderMap)| async move {
+            let tunnel = self.transport.open_tunnel(&admitted, &loop_headers, PROBE_TIMEOUT);
+            matches!(timeout_at(deadline, tunnel).await, Ok(Ok(_)))
+                && self.shares_uplink(&admitted.facts().host, failed, deadline).await
+        };
+        let probes: FuturesUnordered<_> = self.transport.latest_tunnels().into_iter().map(reaches).collect();
+        probes.any(std::future::ready).await
     }
 
     /// Returns whether `host` is beyond the parent proxy and the site's network, if the server of `failed` is.
