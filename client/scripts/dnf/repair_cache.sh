@@ -49,11 +49,12 @@ age_metadata() {
 # Reads $statuses, $empty_reports and the variables of `for_each_run`.
 examine_unfinished_run() {
   [ "${run:--}" != - ] && [ "$statuses" != "$empty_reports" ] || return 0
-  if [ "$statuses" = "${statuses%000}" ] && copies=$(print_old_copies "$run"); then
-    [ -n "$copies" ] || return 0
+  if [ "$statuses" != "${statuses%000}" ] || ! copies=$(print_old_copies "$run"); then
+    echo "imirror: warning: $node does not respond, so the metadata of ${file##*/imirror-} may be an old copy." >&3
+  elif [ -n "$copies" ]; then
     print_stale_warning "repository ${file##*/imirror-}" >&3
+    [ "$own_metadata" != none ] || rm -f "${file%/*}/$directory/$REPOMD"
   fi
-  [ "$own_metadata" != none ] || rm -f "${file%/*}/$directory/$REPOMD"
 }
 
 # Examines the runs of all repositories with COMMAND. One process normally shows that all their reports are empty.
@@ -67,7 +68,8 @@ report_old_copies() { # CACHE COMMAND
 } 3>&2 2>/dev/null
 
 [ "$1" != --before-cache-only ] || report_old_copies "$2" examine_unfinished_run
-if [ "$1" = --after-loading ]; then
+# dnf5 adds its `cacheonly` setting. A command that has downloaded nothing must not examine the run of another.
+if [ "$1" = --after-loading ] && [ "${3:-none}" = none ]; then
   report_old_copies "$2" examine_run
   for_each_run "$2" age_metadata
 fi

@@ -112,7 +112,7 @@ print_dnf5_actions() {
   else
     say "repos_configured:::mode=json:$HERE/dnf5"
   fi
-  say "repos_loaded::::$HERE/dnf-cache --after-loading \${conf.cachedir}
+  say "repos_loaded::::$HERE/dnf-cache --after-loading \${conf.cachedir} \${conf.cacheonly}
 pre_transaction::::$HERE/dnf-cache --record-links \${conf.cachedir}"
 }
 
