@@ -91,10 +91,14 @@ impl MirrorOrder {
     }
 
     /// Returns `sources` followed by the other known mirrors of the same repository. No client has named those for this
-    /// file, so they are admitted like the node's own work.
+    /// file, so they are admitted like the node's own work. Plain HTTP would reveal the name of a file that HTTPS hides.
     pub(crate) fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
+        let needs_https = sources.iter().all(Url::is_https);
         for other in self.generations.urls_on_other_mirrors(url) {
-            if !sources.contains(&other) && self.routes.permits_own_work_on(&other) {
+            if (other.is_https() || !needs_https)
+                && !sources.contains(&other)
+                && self.routes.permits_own_work_on(&other)
+            {
                 sources.push(other);
             }
         }

@@ -352,7 +352,15 @@ impl KnownRepositories {
         if let Some(request) = DigestRequest::from_cache_url(url.as_str()) {
             return ResolvedUrl { key: url.clone(), sources: vec![request.url] };
         }
-        let configured = || self.find_configured_for_url(url).and_then(|(_, repo, path)| repo.resolve_path(path).ok());
+        let configured = || {
+            let (_, repo, path) = self.find_configured_for_url(url)?;
+            let mut resolved = repo.resolve_path(path).ok()?;
+            // A client that names an HTTPS mirror has not accepted the repository's HTTP mirrors.
+            if url.is_https() && resolved.sources.contains(url) {
+                resolved.sources.retain(Url::is_https);
+            }
+            Some(resolved)
+        };
         let listed = || {
             let listed = self.lock_client_mirror_lists();
             if listed.is_empty() {

@@ -76,7 +76,8 @@ impl SubstituteSignatures {
             let fetch = self.planner.new_fetch(resolved, expected, FetchPurpose::Node);
             Some(async move { self.metadata.find_or_download(&fetch).await.ok_or(()) }.boxed())
         };
-        let others = self.generations.urls_on_other_mirrors(&signed_package(url)?);
+        let mut others = self.generations.urls_on_other_mirrors(&signed_package(url)?);
+        others.retain(|other| other.is_https() || !url.is_https());
         let fetches: Vec<_> = others.iter().filter_map(fetch_from).collect();
         if !fetches.is_empty()
             && !self.peers.is_cached_on_any_node(&substitute, None).await
