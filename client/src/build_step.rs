@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
 use serde_json::{Value, json};
 
 use crate::INSTALL_DIRECTORY;
-use crate::hosts_file::{HOSTS_FILE_PATH, addresses_in_hosts_file};
+use crate::nodes::{NodeQuery, NodeSettingsSource, choose_node};
 
 const CONFIG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
@@ -27,7 +27,7 @@ const BASH_STARTUP_FILE: &str = "/dev/.imirror/imirror3";
 
 /// The script that the runtime runs in the container before the step. The step would fail if this script did.
 const WRITE_SETTINGS_SCRIPT: &str =
-    r#"cd /dev/.imirror-run && printf %s "$2" >exclusions && printf %s "$1" >nodes; exit 0"#;
+    r#"cd /dev/.imirror-run && printf %s "$2" >exclusions && printf %s "$1" >site; exit 0"#;
 
 /// The package managers that get a function in `scripts/builds/functions.sh`.
 const FUNCTION_NAMES: [&str; 5] = ["apk", "dnf", "dnf5", "microdnf", "yum"];
@@ -40,10 +40,11 @@ pub(crate) struct BuildStepArguments {
     /// The directory with the hooks for a step.
     #[arg(long, value_name = "DIR")]
     hooks: PathBuf,
+    /// The directory with the binary and its libraries, with which a step runs a relay.
+    #[arg(long, value_name = "DIR")]
+    binary: PathBuf,
     /// The step's OCI bundle.
     bundle: PathBuf,
-    /// The node for this step, as HOST:PORT.
-    node: String,
 }
 
 /// The programs in a step's image that decide which hooks it gets.
@@ -57,7 +58,9 @@ struct ImagePrograms {
 impl BuildStepArguments {
     /// Replaces the step's configuration atomically. After an error, the step is unchanged.
     pub(crate) fn run(self) -> Result<()> {
-        ensure!(self.hooks.is_dir(), "{} is missing; run imirror-setup", self.hooks.display());
+        for directory in [&self.hooks, &self.binary] {
+            ensure!(directory.is_dir(), "{} is missing; run imirror-setup", directory.display());
+        }
         let path = self.bundle.join("config.json");
         let original = File::open(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let mut config: Value = serde_json::from_reader(BufReader::new((&original).take(CONFIG_BYTES_MAX)))?;
@@ -68,8 +71,10 @@ impl BuildStepArguments {
             result => result?,
         };
         ensure!(exclusions.len() <= ARGUMENT_BYTES_MAX, "the list of exclusions is too long");
-        let nodes = node_list_for_step(&self.node, Path::new(HOSTS_FILE_PATH));
-        mount_hooks(&mut config, &self.hooks, &nodes, &exclusions)
+        let choice = choose_node(&NodeSettingsSource::Installed, &NodeQuery::default());
+        let (node, key) = choice.node().zip(choice.key).context("no node responds")?;
+        let site = format!("key = {key}\nfixed = true\nnode = {node}\n");
+        mount_hooks(&mut config, [&self.hooks, &self.binary], &site, &exclusions)
             .and_then(|()| activate_hooks(config.get_mut("process")?, programs))
             .context("the step has an unsupported configuration")?;
         let mut file = tempfile::NamedTempFile::new_in(&self.bundle)?;
@@ -99,19 +104,8 @@ impl ImagePrograms {
     }
 }
 
-/// Returns the lines of the step's list of nodes. Docker does not pass the host's hosts file on, so a name from that
-/// file is replaced with its addresses.
-fn node_list_for_step(node: &str, hosts_file: &Path) -> String {
-    let (host, port) = node.rsplit_once(':').unwrap_or_default();
-    let with_port = |address: &String| {
-        if address.contains(':') { format!("[{address}]:{port}\n") } else { format!("{address}:{port}\n") }
-    };
-    let lines: String = addresses_in_hosts_file(hosts_file, host).iter().map(with_port).collect();
-    if lines.is_empty() { format!("{node}\n") } else { lines }
-}
-
 /// Gives the step the hooks and their settings. Returns `None` if they could reach the image or make the step fail.
-fn mount_hooks(config: &mut Value, hooks: &Path, nodes: &str, exclusions: &str) -> Option<()> {
+fn mount_hooks(config: &mut Value, [hooks, binary]: [&Path; 2], site: &str, exclusions: &str) -> Option<()> {
     // BuildKit mounts an emulator there if the kernel cannot run the image's programs, including its shell.
     (!config["process"]["args"][0].as_str()?.starts_with("/dev/")).then_some(())?;
     let mounts = config.get_mut("mounts")?.as_array_mut()?;
@@ -127,9 +121,13 @@ fn mount_hooks(config: &mut Value, hooks: &Path, nodes: &str, exclusions: &str) 
         "destination": "/dev/.imirror-run", "type": "tmpfs", "source": "tmpfs",
         "options": ["nosuid", "nodev", "mode=1777", "size=16m"],
     }));
+    mounts.push(json!({
+        "destination": "/dev/.imirror-run/binary", "type": "bind", "source": binary.to_str()?,
+        "options": ["bind", "ro", "nosuid", "nodev"],
+    }));
     let runtime_hooks = config.as_object_mut()?.entry("hooks").or_insert(json!({})).as_object_mut()?;
     runtime_hooks.entry("startContainer").or_insert(json!([])).as_array_mut()?.push(json!({
-        "path": "/bin/sh", "args": ["sh", "-c", WRITE_SETTINGS_SCRIPT, "sh", nodes, exclusions], "env": ["LC_ALL=C"],
+        "path": "/bin/sh", "args": ["sh", "-c", WRITE_SETTINGS_SCRIPT, "sh", site, exclusions], "env": ["LC_ALL=C"],
     }));
     Some(())
 }
@@ -210,7 +208,7 @@ mod tests {
             "mounts": [{"destination": "/dev", "type": "tmpfs"}, {"destination": "/src"}],
             "hooks": {"prestart": []},
         });
-        let mount = |config: &mut Value| mount_hooks(config, Path::new("/hooks"), "lab1:3142\n", "");
+        let mount = |config: &mut Value| mount_hooks(config, [Path::new("/hooks"); 2], "", "");
         assert!(mount(&mut usual.clone()).is_some());
         for (pointer, value) in [
             ("", "text"),
@@ -258,13 +256,5 @@ mod tests {
             let arguments = with_functions(command.split('|').map(str::to_owned).collect());
             assert_eq!(arguments.iter().position(|argument| argument.contains(FUNCTIONS)), position, "{command}");
         }
-    }
-
-    #[test]
-    fn node_name_from_the_hosts_file_is_replaced_with_its_addresses() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, "192.0.2.1 lab1\n2001:db8::1 lab1\n").unwrap();
-        assert_eq!(node_list_for_step("lab1:80", file.path()), "192.0.2.1:80\n[2001:db8::1]:80\n");
-        assert_eq!(node_list_for_step("lab2:80", file.path()), "lab2:80\n");
     }
 }

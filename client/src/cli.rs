@@ -40,6 +40,18 @@ enum ClientCommand {
     Tools(crate::tools::commands::ToolCommand),
     #[command(flatten)]
     Nodes(crate::nodes::NodeCommand),
+    /// Choose a node, and start a relay to it in the background.
+    ///
+    /// Prints the relay's address and the node's, followed by `no-logins` if the node has no login for this machine.
+    /// Prints nothing if downloads should bypass the cache.
+    #[command(hide = true)]
+    Relay(crate::relay::RelayArguments),
+    /// Test whether a node serves a path.
+    ///
+    /// Exits with status 0 if the node responds with 200, with status 3 if it does not respond within two seconds, and
+    /// with status 5 if it sends any other response.
+    #[command(hide = true)]
+    Probe(crate::relay::ProbeArguments),
     /// Run the local proxy for container tools, pip and Flatpak.
     ///
     /// The local proxy gets content from a node, verifies its digest, and falls back to the origin. systemd starts it
@@ -85,6 +97,8 @@ fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {
         ClientCommand::BuildStep(arguments) => arguments.run().map(|()| ExitCode::SUCCESS),
         ClientCommand::Tools(command) => command.run(),
         ClientCommand::Nodes(command) => command.run(),
+        ClientCommand::Relay(arguments) => arguments.run().map(|()| ExitCode::SUCCESS),
+        ClientCommand::Probe(arguments) => Ok(arguments.run()),
         ClientCommand::Proxy(args) => crate::proxy::run(args).map(|()| ExitCode::SUCCESS),
     }
 }

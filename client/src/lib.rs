@@ -6,6 +6,7 @@ pub mod cli;
 mod hosts_file;
 pub mod nodes;
 pub mod proxy;
+mod relay;
 pub mod scripts;
 mod tools;
 

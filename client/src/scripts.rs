@@ -39,6 +39,7 @@ const SETUP_SCRIPT_DEFINITIONS: &str = sources!(
     "setup/tools.sh",
     "builds/setup.sh",
     "builds/jobs.sh",
+    "builds/binary.sh",
 );
 
 /// The name and text of each hook, plugin and wrapper script that the setup script can install. `environment.sh` and
@@ -77,7 +78,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("dnf-cache", sources!("dnf/repair_cache.sh")),
     ("dnf4.py", sources!("dnf/dnf4_plugin.py")),
     ("dnf5", sources!("dnf/dnf5_action.sh")),
-    ("dnf5-no-proxy", sources!("dnf/command_line.sh", "dnf/dnf5_no_proxy.sh")),
+    ("dnf5-no-proxy", sources!("dnf/dnf5_no_proxy.sh")),
     ("dnf5-in-front", sources!("dnf/dnf5_options.sh", "dnf/dnf5_wrapper.sh")),
     (
         "dnf-copies",

@@ -443,13 +443,16 @@ fn documented_commands_and_examples_are_valid() {
         }
     }
     assert_eq!(rows.len(), 5, "one row for each family");
-    // The checksum differs between builds, so the document shows the command with a placeholder.
-    let checked = setup::command_with_checksum_check("NODE:3142", None, "KEY");
-    let sha256 = checked.split(['\'', ' ']).find(|word| word.len() == 64).unwrap();
-    let checked = checked.replace(sha256, "SHA256");
-    findings.report_unless(read_source("docs/security.md").contains(&checked), || {
-        format!("docs/security.md does not have the line {checked}")
-    });
+    // The checksum and the key differ between builds and sites, so the documents show the commands with placeholders.
+    let key_text = format!("imk_{}", "A".repeat(43));
+    let key = key_text.parse().unwrap();
+    let checked = setup::command_with_checksum_check("NODE:3142", None, key);
+    let sha256 = checked.split(['"', ' ']).find(|word| word.len() == 64).unwrap();
+    let checked = checked.replace(sha256, "SHA256").replace(&key_text, "KEY");
+    let pinned = setup::setup_command("NODE:3142", key).replace(&key.curl_pin(), "sha256//PIN");
+    for (path, line) in [("docs/clients.md", &checked), ("docs/clients.md", &pinned), ("README.md", &pinned)] {
+        findings.report_unless(read_source(path).contains(line), || format!("{path} does not have the line {line}"));
+    }
     assert!(commands >= 20 && examples >= 2, "{commands} commands and {examples} examples");
     findings.assert_empty();
 }

@@ -339,14 +339,14 @@ run_with_node() { # ARGUMENT…
 needs_second_run() {
   [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] || return
   case ${stale_warnings:+old}:$command in
-    old:add | old:upgrade | old:fetch | old:cache) why="apk has failed with the old copies from $node" ;;
-    *) ! is_node "$node" && why="$node has stopped responding" ;;
+    old:add | old:upgrade | old:fetch | old:cache) why="apk has failed with the old copies from $node_name" ;;
+    *) ! is_node "$node" && why="$node_name has stopped responding" ;;
   esac
 }
 
 user_agent=libfetch/2.0
 if [ "$1" = --imirror ]; then
-  program=false IMIRROR_CHECK=yes
+  program=false IMIRROR_CHECK=yes relay_owner=$PPID
   # The `--imirror` report works even if apk is not installed.
   for file in /usr/bin/apk /usr/sbin/apk /sbin/apk; do [ ! -x $file ] || is_wrapper $file || program=$file; done
   unset_node_proxy

@@ -2,7 +2,7 @@
 # --- The addresses of a host. If this machine gives a host another address than the node does, the node would download
 # from another server. shared/hosts.sh describes and implements the same rule.
 
-# Caches the results of `find_address_conflict` by node and host.
+# Caches the results of `find_address_conflict` by host.
 my %address_conflicts;
 
 # The hosts whose last lookup has timed out.
@@ -15,7 +15,7 @@ my $RUN = $> == 0 ? '/run/imirror-client' : ($ENV{XDG_RUNTIME_DIR} // '/nonexist
 # that address.
 sub find_address_conflict {
   my ($host) = @_;
-  return $address_conflicts{"$node $host"} //= do {
+  return $address_conflicts{$host} //= do {
     my ($source, @addresses) = find_addresses_to_compare($host);
     my $is_alike = !@addresses || node_confirms_addresses($host, @addresses);
     $is_alike ? q{} : "$source $host, and the node does not confirm that it uses the same one";

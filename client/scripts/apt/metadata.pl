@@ -2,11 +2,11 @@
 # --- Metadata without a checksum, which is mainly the Release file. It comes from the node only if the mirror has just
 # confirmed it, then from the mirror itself, and last as the node's old copy. shared/mirrors.sh describes the URLs.
 
-# The nodes' responses for `node_has_logins`.
-my %login_responses;
+# The node's response for `node_has_logins`.
+my $login_response;
 
-# The connection to each node for `request_early`, or 0 if it has failed.
-my %early_sockets;
+# The connection to the node for `request_early`, or 0 if it has failed.
+my $early_socket;
 
 # The errors that apt receives if the node has no old copy either, keyed by the original URL.
 my %held_errors;
@@ -25,8 +25,8 @@ sub is_top_level_metadata {
 
 # Returns whether this machine may use one of the node's logins.
 sub node_has_logins {
-  return 0 if $lacks_logins{$node};
-  return announces_logins($login_responses{$node} //= query_node('/-/live/', qr/\A\S+ 200.*\r\n\r\n/s));
+  return 0 if $lacks_logins;
+  return announces_logins($login_response //= query_node('/-/live/', qr/\A\S+ 200.*\r\n\r\n/s));
 }
 
 sub announces_logins {
@@ -54,7 +54,7 @@ sub request_early {
   return if $node_settings =~ /::pipeline-depth=0+$/m;
   # apt would resume the file, so its request would be a different one.
   return if -s field($request, 'Filename');
-  my $socket = $early_sockets{$node} //= connect_to($node) || 0 or return;
+  my $socket = $early_socket //= connect_to($node) || 0 or return;
   my $agent = $node_settings =~ /::user-agent=(.*)/ ? $1 =~ s/%([0-9a-f]{2})/chr hex $1/gier : $APT_USER_AGENT;
   my $date = field($request, 'Last-Modified');
   my $headers = "Host: $node\r\nUser-Agent: $agent\r\nCache-Control: max-age=0\r\n";
@@ -75,7 +75,7 @@ sub handle_metadata {
   my ($node_url, $request, $response) = @_;
   my $uri = field($request, 'URI');
   my $report = query_report($node_url);
-  debug("$uri: from $node");
+  debug("$uri: from $node_name");
 
   # apt takes all indexes from the mirror to which the Release file is redirected, so that they match each other.
   my ($scheme, $name) = $uri =~ m{\A(\w+).*/(.*)};
@@ -123,8 +123,8 @@ sub accept_old_copy {
   my $uri = field($response, 'URI');
   delete $held_errors{$uri};
   $index_sources{directory_of($uri)} = directory_of($node_url);
-  debug("$uri: from $node");
+  debug("$uri: from $node_name");
   reply("104 Warning\nURI: $uri\nMessage: imirror: The repository is unavailable, so an old copy of its metadata from "
-      . "$node is used. Updates may be missing.\n");
+      . "the cache is used. Updates may be missing.\n");
   return reply($response);
 }

@@ -87,7 +87,7 @@ sub request_from_next_mirror {
   while ($search->{current} = shift @{$untried}) {
     my ($node_url) = locate_on_node($search->{current}, $request);
     next if !$node_url || $pending{$node_url};
-    debug("$uri: trying $search->{current} on $node") if $search->{current} ne $uri;
+    debug("$uri: trying $search->{current} on $node_name") if $search->{current} ne $uri;
     request_from_node($node_url, $request);
     return 1;
   }
@@ -123,7 +123,7 @@ sub avoid_silent_mirror {
   return if @running < keys %pending || !grep { is_silent($_->{current}) } @running;
   unshift @{$_->{untried}}, $_->{current} for @running;
   stop_node_transport();
-  return repeat_pending_requests($node);
+  return repeat_pending_requests();
 }
 
 # Returns the directories whose old copy apt may get after this request has failed: none while it has another mirror.

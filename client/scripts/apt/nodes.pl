@@ -1,8 +1,7 @@
 
 # --- Choosing and probing nodes
 
-# Timeouts in seconds. `imirror client choose` has its own timeout, so $CHOOSE_TIMEOUT only guards against a damaged
-# binary.
+# Timeouts in seconds. The relay has its own timeout, so $CHOOSE_TIMEOUT only guards against a damaged binary.
 my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT) = (2, 5);
 
 # apt's timeout in seconds for a server that has failed a probe.
@@ -14,25 +13,20 @@ my %is_server_reachable;
 # The socket that tells the other transports of this apt run that no node of the fixed list responds.
 my $no_node_socket;
 
-# Returns the node for the server of this URL, or undef. With an automatic node list, `imirror client choose` selects
-# the node. The fixed list is used otherwise, and also if the imirror binary is broken.
+# Returns the values for $node and $node_name, or nothing. `find_node` in shared/client.sh describes the choice.
 sub choose_node {
   my ($uri) = @_;
-  if (-e "$HERE/site") {
-    my ($scheme, $server) = $uri =~ m{\A(https?)://(?:[^/]*@)?([^/?]+)};
-    my @options = $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK} ? ('--server', "$scheme://$server") : ();
-    local $ENV{IMIRROR_REPORT_LOGINS} = 1;
-    my $output = run_probe(sub { exec "$HERE/imirror", qw(client choose), @options }, $CHOOSE_TIMEOUT);
-    if ($? == 0 && $output =~ /\A([\w.:\[\]-]+:\d+)( no-logins)?\n\z/a) {
-      $lacks_logins{$1} = $2;
-      return $1;
-    }
-    # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
-    # addresses may now belong to other machines.
-    return if $? == 3 << 8 || $? == 4 << 8;
-  }
-  return choose_listed_node();
+  return (scalar choose_listed_node()) x 2 if !-e "$HERE/site";
+
+  my ($scheme, $server) = $uri =~ m{\A(https?)://(?:[^/]*@)?([^/?]+)};
+  my @options = ('--owner', $$);
+  push @options, '--server', "$scheme://$server" if $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK};
+  my $output = run_probe(sub { exec "$HERE/imirror", qw(client relay), @options }, $CHOOSE_TIMEOUT);
+  $lacks_logins = $output =~ / no-logins$/;
+  return $output =~ /\A(127[.]0[.]0[.]1:\d+) ([\w.:\[\]-]+)/a;
 }
+
+sub is_relayed { return $node ne $node_name }
 
 # Probes all nodes of the fixed list in parallel, and returns the first one in the list that responds.
 sub choose_listed_node {
@@ -44,7 +38,7 @@ sub choose_listed_node {
     kill KILL => $probe->{pid} if defined $chosen;
     my $response = !defined $chosen && finish_probe($probe) or next;
     $chosen = $address;
-    $lacks_logins{$address} = !announces_logins($response);
+    $lacks_logins = !announces_logins($response);
   }
   post_no_node_notice() if !defined $chosen;
   return $chosen;
@@ -67,17 +61,6 @@ sub has_no_node_notice {
 
 sub is_node_up {
   return run_probe(sub { responds_as_node($node) });
-}
-
-# Returns another node, or else the present one as soon as it has restarted. Returns an empty string if that takes longer
-# than a probe may.
-sub choose_next_node {
-  return run_probe(sub { choose_node($first_uri) // wait_for_restart() });
-}
-
-sub wait_for_restart {
-  select undef, undef, undef, 0.1 while !responds_as_node($node);    ## no critic (SleepViaSelect)
-  return $node;
 }
 
 # Returns whether an imirror node responds at this address. Checks the response body, because on another network this

@@ -3,6 +3,8 @@
 
 my $UNSIGNED = 'only HTTPS protects this source, so its metadata comes from upstream';
 my $OWN_LOGIN = 'it has no checksum, so it comes from upstream with the login of this machine';
+my $NO_PRIVATE_LINK =
+  'this machine reaches its node only over plain HTTP, which would take away the protection of HTTPS';
 my $APT_USER_AGENT = 'Debian APT-HTTP/1.3';
 
 # Maps the URL prefixes of servers that require authentication to the reason for bypassing the cache.
@@ -24,7 +26,8 @@ sub route_request {
   return (undef, 'nodes use plain HTTP, which Dir::Bin::Methods::http disables')
     if ($setting{'dir::bin::methods::http'} // q{}) =~ m{(?:\A|/)false\z};
   my ($scheme, $server, $path) = $uri =~ m{\A(https?)://([^/]+)(/.*)} or return (undef, 'the URL has no path');
-  return (undef, 'the URL already points to a node') if grep { $_ eq $server } $node, @listed_nodes;
+  return (undef, 'the URL already points to a node') if grep { $_ eq $server } $node_name, @listed_nodes;
+  return (undef, $NO_PRIVATE_LINK) if $scheme eq 'https' && !is_relayed() && !-e "$HERE/plain-http";
   return (undef, 'its URL contains a user name, a query string or a token, which are never sent to a node')
     if is_private($uri);
   return (undef, 'it is excluded with imirror-setup --exclude')

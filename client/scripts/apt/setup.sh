@@ -61,7 +61,7 @@ END
 
 # Tests the transport by downloading only the Release files into a temporary directory. imirror's transport reports for
 # each file whether it came from a node, and if not, why.
-# Reads $work, $alive. Sets $why if it fails, and $node and $user_agent.
+# Reads $work, $node. Sets $why if it fails, and $user_agent.
 apt_check() {
   # apt downloads as an unprivileged user, which needs access to this directory.
   chmod 711 "$work" && mkdir -m 755 "$work/apt"
@@ -108,7 +108,7 @@ apt_plain_url() { # URL
 }
 
 # Reports whether a source is cached, given the transport's message about its Release file.
-# Reads $work, $alive. Sets $node, $why, $user_agent.
+# Reads $work, $node. Sets $why, $user_agent.
 apt_report_source() { # URL MESSAGE
   # If apt has fallen back from InRelease to Release, only the second result counts.
   case $1 in */InRelease) ! grep -qF "${1%InRelease}Release: " "$work/apt/files" || return 0 ;; esac
@@ -142,19 +142,18 @@ apt_has_skipped_mirror() { # "URL SUITE"
 }
 
 # Succeeds if the node stores the files of a source, on the route that the transport's message in $why describes.
-# Reads $work, $alive, $host. Sets $node, $user_agent, and $why if it fails.
+# Reads $work, $node, $host. Sets $user_agent, and $why if it fails.
 apt_node_stores() { # RELEASE_URL
   user_agent='Debian APT-HTTP/1.3'
   for scope in http "${1%%:*}" "http::${host%:*}" "${1%%:*}::${host%:*}"; do
     eval "$(apt-config shell user_agent "Acquire::$scope::User-Agent")"
   done
   case $why in
-    'from '*) node=${why#from } && at_node "$1" ;;
-    'only HTTPS protects this source'*) node=$alive && apt_by_digest "$1" ;;
-    *'with the login of this machine') node=$alive && apt_with_node_login "$1" ;;
+    'from '*) at_node "$1" ;;
+    'only HTTPS protects this source'*) apt_by_digest "$1" ;;
+    *'with the login of this machine') apt_with_node_login "$1" ;;
     *:[0-9]*': '*)
       # apt reports only the status code, so repeat the request to get the node's reason.
-      node=${why%%: *}
       live_at_node "$1" && request 10 "$at"
       false
       ;;

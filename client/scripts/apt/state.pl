@@ -18,7 +18,7 @@ my $TRANSPORTS = '/usr/lib/apt/methods';
 # program fails with any other status, the launcher starts apt's own transport instead.
 my $SESSION_ENDED = 42;
 
-# A node that sends nothing for this many seconds is probed again.
+# A node that is used without a relay is probed again after this many seconds of silence.
 my $SILENCE_TIMEOUT = 5;
 
 # apt's timeout in seconds for a node, unless the administrator has set one. A node waits 30 seconds for upstream, as
@@ -42,11 +42,9 @@ my ($configuration, %setting);
 # The URL of apt's first request, which names the server that this transport is responsible for.
 my $first_uri;
 
-# The fixed list of nodes, and the chosen node as HOST:PORT, which is undefined if no node responded.
-my (@listed_nodes, $node);
-
-# How often a node that stops may still be replaced. The limit protects against a node that crashes after each start.
-my $node_changes_left = 2;
+# The fixed list of nodes, the HOST:PORT in the URLs for the node, and the node's own. The last two differ if the node is
+# reached through a relay, and are undefined if no node responded.
+my (@listed_nodes, $node, $node_name);
 
 # apt's requests that the node has not finished yet, keyed by their URL on the node, and the time of the last message
 # from the node's transport.
@@ -66,8 +64,8 @@ my %postponed;
 # The URLs that have failed on the node, and that apt will request again.
 my %has_failed_on_node;
 
-# The nodes whose response to `choose_node` has shown that they have no login for this machine.
-my %lacks_logins;
+# Whether the node's response to `choose_node` has shown that it has no login for this machine.
+my $lacks_logins;
 
 # Whether a request for a private file has timed out on the node. Each further one would wait as long.
 my $has_node_login_timed_out;

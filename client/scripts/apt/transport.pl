@@ -32,7 +32,7 @@ sub start_session {
   $first_uri = field($request, 'URI');
   @listed_nodes = split q{ }, read_file("$HERE/nodes");
   @exclusions = split q{ }, read_file("$HERE/exclusions");
-  $node = choose_node($first_uri);
+  ($node, $node_name) = choose_node($first_uri);
   if (defined $node) {
     queue_message($node_transport, node_configuration($first_uri));
   } else {
@@ -60,14 +60,13 @@ sub relay_messages {
       return if !$node_transport || $peer != $node_transport;
       abandon_node('the apt HTTP transport for the node exited');
     }
-    check_silent_node() if %pending && time - $last_node_message >= $SILENCE_TIMEOUT;
+    check_silent_node() if %pending && !is_relayed() && time - $last_node_message >= $SILENCE_TIMEOUT;
   }
 }
 
-# Leaves a silent node unless it is only waiting for upstream. A node that is shutting down refuses the probe, although
-# it keeps its connections open for some seconds.
+# Leaves a silent node unless it is only waiting for upstream. A relay does that itself, and changes to another node.
 sub check_silent_node {
-  return replace_node('the node stopped responding') if !is_node_up();
+  return abandon_node('the node stopped responding') if !is_node_up();
   return $last_node_message = time;
 }
 
@@ -156,13 +155,13 @@ sub handle_node_message {
     : $status eq '400' ? field($message, 'Message') || 'the request failed'
     : $status eq '103' ? 'the node responded with a redirect'
     : return reply($response);
-  return replace_node($why) if field($message, 'FailReason') eq 'ConnectionRefused';
+  return abandon_node($why) if field($message, 'FailReason') eq 'ConnectionRefused';
 
   delete $pending{$node_url};
   return $why ? reply(held_error($request)) : accept_old_copy($node_url, $response) if held_error($request);
   return handle_node_failure($node_url, $request, $response, $why) if $why;
   return handle_metadata($node_url, $request, $response) if is_top_level_metadata($request);
-  debug("$uri: from $node");
+  debug("$uri: from $node_name");
   return reply($response);
 }
 
@@ -187,7 +186,7 @@ sub fall_back {
   my $hides_error = is_hidden_error($uri, $node_url, $response);
   return reply($response) if !can_reach_upstream($uri) && !$hides_error;
 
-  debug("$uri: $node: $why");
+  debug("$uri: $node_name: $why");
   $node_errors{$uri} = $response if $response =~ /\A400/ && !$hides_error;
   # apt retries a failed request three times, and each retry would wait for the node's timeout again.
   $has_failed_on_node{$uri} = 1
@@ -233,25 +232,9 @@ sub discard_unverified_part {
   return;
 }
 
-# Moves the pending requests from a node that has stopped to the next node, if there is one. Otherwise every client of
-# the stopped node would download the rest of its upgrade over the uplink.
-sub replace_node {
-  my ($why) = @_;
-  # The transport's connection would delay the node's restart. Nor does apt's transport try an address again once that
-  # has refused a connection.
-  stop_node_transport();
-  my $next = $node_changes_left-- > 0 && choose_next_node() or return abandon_node($why);
-  debug("Continuing with $next: $why");
-  %index_sources = ();
-  %searches = ();
-  return repeat_pending_requests($next);
-}
-
-# Starts a new transport for a node, and sends it the pending requests of the stopped transport.
+# Starts a new transport for the node, and sends it the pending requests of the stopped transport.
 sub repeat_pending_requests {
-  my ($next) = @_;
   my @requests = delete @pending{sort keys %pending};
-  $node = $next;
   receive_message(start_node_transport()) // die "$TRANSPORTS/http did not start\n";
   queue_message($node_transport, node_configuration($first_uri));
   start_request($_) for @requests;
@@ -261,8 +244,8 @@ sub repeat_pending_requests {
 # Stops using a node that is down, and tells the transports for other servers not to try it.
 sub abandon_node {
   my ($why) = @_;
-  post_no_node_notice() if @listed_nodes == 1;
-  debug("Skipping $node for the rest of this run: $why");
+  post_no_node_notice() if @listed_nodes == 1 && !is_relayed();
+  debug("Skipping $node_name for the rest of this run: $why");
   stop_node_transport();
   retry_upstream($_, delete $pending{$_}) for sort keys %pending;
   return;

@@ -1,6 +1,6 @@
 
 # --- CI jobs, which are part of the family `builds`. A container gets the hooks only if it mounts $JOB_HOOKS.
-# Nothing runs on the host for that, so the job's copy of the hooks includes a fixed list of nodes and the exclusions.
+# Nothing runs on the host for that, so the job's copy of the hooks includes a fixed list of nodes, their key and the exclusions.
 
 JOB_HOOKS=$BUILDS/job
 JOB_OPTIONS="--volume $JOB_HOOKS:/dev/.imirror:ro --env APT_CONFIG=/dev/.imirror/apt.conf \
@@ -11,11 +11,20 @@ JOB_OPTIONS="--volume $JOB_HOOKS:/dev/.imirror:ro --env APT_CONFIG=/dev/.imirror
 stage_job_hooks() {
   step_paths="s,$HERE,/dev/.imirror,g; s,$RUN,/dev/.imirror-run/client,g"
   for hook in $STEP_FILES; do
-    if [ "$hook" = bash-env ]; then content=job-env; else content=$hook; fi
+    case $hook in bash-env) content=job-env ;; imirror) content=job-imirror ;; *) content=$hook ;; esac
     write "$JOB_HOOKS/$hook" 755 print_step_file "$content"
   done
-  write "$JOB_HOOKS/nodes" 644 print_job_nodes
+  write "$JOB_HOOKS/site" 644 print_job_site
   [ -z "$(print_exclusions)" ] || write "$JOB_HOOKS/exclusions" 644 print_exclusions
+}
+
+# Prints the `key =` line that this run has pinned. --status pins nothing, and reads the installed line.
+print_pinned_key() {
+  if [ "$action" = status ]; then grep '^key' "$root$HERE/site"; else grep '^key' "$work/site"; fi
+} 2>/dev/null
+
+print_job_site() {
+  print_pinned_key && say 'fixed = true' && print_job_nodes | sed 's/^/node = /'
 }
 
 # Prints the nodes that a container can reach. Docker does not pass the host's hosts file on, so a name from that file is
@@ -34,7 +43,7 @@ print_job_nodes() (
 # Passes the instructions for CI jobs to PRINTER. Fails if the hooks for jobs are not installed.
 # Reads $chosen.
 describe_jobs() { # PRINTER
-  is_listed builds "$chosen" && [ -e "$root$JOB_HOOKS/nodes" ] || return
+  is_listed builds "$chosen" && [ -e "$root$JOB_HOOKS/site" ] || return
   "$1" "To cache the packages of a CI job, give its container the volume $JOB_HOOKS:/dev/.imirror:ro,
 and begin its script with this line:
   test ! -r /dev/.imirror/bash-env || . /dev/.imirror/bash-env

@@ -1,4 +1,4 @@
 
-# --- Chooses a node on the build host, and adds the hooks to the build step whose OCI bundle is the argument.
+# --- Adds the hooks to the build step whose OCI bundle is the argument, if a node responds.
 
-find_node && exec timeout 5 "$HERE/imirror" client build-step --hooks "$HERE/builds/step" "$1" "$node"
+exec timeout 5 "$HERE/imirror" client build-step --hooks "$HERE/builds/step" --binary "$HERE/builds/job/binary" "$1"

@@ -16,14 +16,15 @@ RUNTIME_DIRECTORIES='/usr/bin /usr/sbin /usr/local/bin /usr/local/sbin /sbin /bi
 # name such as `*.pl` or `*dnf*`. Each is therefore named after its position in this list: imirror1, imirror2 and so on.
 # src/build_step.rs knows the first three. A name must come before any name that is a prefix of it.
 STEP_FILES='apt.conf functions bash-env run apt/https apt/http apt/transport.pl apk dnf-cache dnf-copies
-  dnf-repositories dnf4-launcher dnf4-plugin microdnf apt/mirror+https apt/mirror+http apt/mirror+file apt/mirror'
+  dnf-repositories dnf4-launcher dnf4-plugin microdnf apt/mirror+https apt/mirror+http apt/mirror+file apt/mirror
+  imirror'
 
 # Stages the hooks, and the wrappers for each builder whose runtime has its default settings.
 # Reads $binary, $alive. Sets $builders, and $obstacle if the hooks cannot work.
 builds_files() {
   builders=''
-  if [ -z "$binary" ] || ! "$binary" client build-step --help </dev/null 2>/dev/null | grep -q -e --hooks; then
-    obstacle='this needs the imirror binary of this version'
+  if [ -z "$binary" ] || [ -z "$(print_pinned_key)" ]; then
+    obstacle='this needs the imirror binary of this version, and a site key'
     return
   fi
   if has_loopback_address "$alive"; then obstacle="a build step cannot reach the node at $alive" && return; fi
@@ -39,12 +40,13 @@ builds_files() {
       /etc/systemd/system.conf /etc/systemd/system.conf.d
   fi
   [ -n "$builders" ] || return 0
+  stage_container_binary
   stage_step_hooks
   stage_job_hooks
   write "$BUILDS/prepare" 755 shell_program build-prepare
   for builder in $builders; do "stage_${builder}_runtime"; done
   is_listed builds "$known_families" || note "builds: This applies to the builds of all users. A step can see the \
-node's address and the variables APT_CONFIG and BASH_ENV, and dnf records the address in the image's log and history."
+node's address and the variables APT_CONFIG and BASH_ENV, and dnf records its relay in the image's log and history."
 }
 
 # Succeeds if a node has a loopback address, at which a container would find only itself.
@@ -77,7 +79,7 @@ add_builder() { # NAME PATTERN PATH…
 stage_step_hooks() {
   step_paths="s,[$]HERE/,$HERE/,g" position=0
   for hook in $STEP_FILES; do step_paths="$step_paths; s,$HERE/$hook,/dev/.imirror/imirror$((position += 1)),g"; done
-  for hook in nodes exclusions; do step_paths="$step_paths; s,$HERE/$hook,/dev/.imirror-run/$hook,g"; done
+  for hook in site exclusions; do step_paths="$step_paths; s,$HERE/$hook,/dev/.imirror-run/$hook,g"; done
   step_paths="$step_paths; s,$HERE,/dev/.imirror,g; s,$RUN,/dev/.imirror-run/client,g"
   position=0
   for hook in $STEP_FILES; do write "$BUILDS/step/imirror$((position += 1))" 755 print_step_file "$hook"; done
@@ -91,6 +93,8 @@ print_step_file() { # NAME
     apt/transport.pl) program apt.pl ;;
     apt/*) apt_launcher "${1#*/}" ;;
     functions | bash-env | job-env) program "build-$1" ;;
+    imirror) print_binary_launcher /dev/.imirror-run/binary /dev/.imirror-run ;;
+    job-imirror) print_binary_launcher /dev/.imirror/binary /dev/.imirror ;;
     run) shell_program build-run ;;
     dnf4-launcher) program build-dnf4.py ;;
     dnf4-plugin) program dnf4.py ;;
@@ -125,7 +129,7 @@ Environment=PATH=$BUILDS/docker:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bi
 # Reads $builders. Sets $why if it fails.
 builds_check() {
   why='its hooks are missing or belong to an earlier version'
-  [ -e "$BUILDS/step/imirror1" ] && [ -e "$JOB_HOOKS/nodes" ] || return
+  [ -e "$BUILDS/step/imirror1" ] && [ -e "$JOB_HOOKS/site" ] || return
   why='SELinux does not let a container run the hooks'
   selinux_lets_containers_run "$BUILDS/step/imirror1" || return
   why="programs in $BUILDS cannot be executed"

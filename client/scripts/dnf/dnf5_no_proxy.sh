@@ -1,16 +1,11 @@
 
 # --- Prints the `NAME=VALUE` line that dnf5 needs in its environment to reach the node without its proxy. An action
-# cannot change that environment, so the wrapper and the services run this program before dnf5. The wrapper passes its
-# process ID.
+# cannot change that environment, so the wrapper and the services run this program before dnf5.
 
-set -f
-if [ $# -gt 0 ] && [ -z "${IMIRROR_CHECK:-}" ]; then
-  classify_command "$1"
-  case $command_kind in urls | local) exit ;; esac
+proxy_exceptions=${no_proxy:-${NO_PROXY:-}}
+if [ -e "$HERE/site" ]; then
+  add_proxy_exception 127.0.0.1: "$proxy_exceptions"
+else
+  while read -r node; do add_proxy_exception "$node" "$proxy_exceptions"; done <"$HERE/nodes"
 fi
-if find_node; then
-  add_proxy_exception "$node" "${no_proxy:-${NO_PROXY:-}}"
-  printf 'no_proxy=%s\n' "$proxy_exceptions"
-elif [ $# -gt 0 ]; then
-  echo _imirror_no_node=yes
-fi
+printf 'no_proxy=%s\n' "$proxy_exceptions"

@@ -9,7 +9,7 @@ case $1 in --imirror=*) overrides=${1#*=} ;; esac
 for plugin in /usr/lib*/libdnf5/plugins/actions.so /usr/lib/*/libdnf5/plugins/actions.so; do
   if [ ! -e "$plugin" ] || [ ! -e "$HERE/dnf5" ]; then continue; fi
   [ -z "$overrides" ] || exit 1
-  variable=$("$HERE/dnf5-no-proxy" $$ </dev/null 2>/dev/null)
+  variable=$("$HERE/dnf5-no-proxy" </dev/null 2>/dev/null)
   exec_as_caller ${variable:+"$variable"} "$program" "$@"
 done
 cache=/var/cache/libdnf5

@@ -1,7 +1,8 @@
 
 # --- Maps dnf's repositories to a node. Standard input holds one section per repository, with its effective settings.
 # Standard output receives one `ID KEY VALUE` line for each setting to change in this run. The arguments are the process
-# ID of dnf and the stage of its run. If nothing is about to be downloaded, the exit status is 3.
+# ID of dnf, the stage of its run, and the relay's owner if that is not dnf.
+# If nothing is about to be downloaded, the exit status is 3.
 # If IMIRROR_CHECK is set, a line on standard error reports for each repository whether a node served it, and if not,
 # why.
 
@@ -147,11 +148,9 @@ limit_old_copies() {
 
 # Sends dnf's first request for the repository now, so that it waits for upstream together with the mirror lists and the
 # other repositories. The user agent names the run, because the URL determines the name of dnf's cache directory.
-# Reads $node, $entries, $command_id, $sets_no_proxy. Sets $changes.
+# Reads $node, $entries, $command_id. Sets $changes.
 request_repomd_early() {
   case $entries in "http://$node/-/live/"*) is_repomd_request_due || return 0 ;; *) return 0 ;; esac
-  # The node would see dnf's own request come from another address.
-  [ -n "$sets_no_proxy" ] || ! is_node_proxied || return 0
   url_of_file "${entries%% *}" $REPOMD
   exec_curl --noproxy '*' -m $NODE_TIMEOUT -A "${user_agent:-libdnf}" -H 'Cache-Control: no-cache' \
     "http://$node/-/early/command-$command_id/${file_url#*/-/live/}" >/dev/null 2>&1 3<&- 4>&- &
@@ -244,8 +243,8 @@ print_changes() {
   if [ -z "$entries" ]; then
     case $list:$upstream_urls in :file:*' '*) add_change direct '' ;; :file:*) ;; *) add_change direct '' ;; esac
   else
-    why="comes from $node"
-    if is_node_proxied && [ -n "$sets_no_proxy" ]; then add_change no_proxy "$proxy_exceptions"; fi
+    why="comes from $node_name"
+    if is_node_proxied; then add_change no_proxy "$proxy_exceptions"; fi
     # The mark keeps a node behind the proxy from responding with an old copy.
     [ -z "$effective_proxy" ] || add_change marked "${user_agent:-libdnf}"
     if has_default_limits; then add_change agent "${user_agent:-libdnf}"; else add_change limited ''; fi
@@ -392,7 +391,7 @@ choose_node() {
   if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi || return
   dnf_reaches_node || return
   # shellcheck disable=SC2086
-  node_resolves_alike $list $upstream_urls
+  node_can_stand_in $list $upstream_urls
 }
 
 # Like `choose_node`, for a private repository. Fails unless the node has logins. dnf sends `username` and a plugin's
@@ -407,17 +406,13 @@ choose_node_with_login() {
   set -- "$why"
   if [ -n "$proxy" ]; then require_node; else require_node "$public_url"; fi || { why=$1 && return 1; }
   check_for_logins || return
-  if [ -z "$sets_no_proxy" ] && is_node_proxied; then
-    why="the proxy ${effective_proxy##*@} cannot use the node's login. Add ${node%:*} to no_proxy"
-    return 1
-  fi
-  node_resolves_alike "$public_url"
+  dnf_reaches_node && node_can_stand_in "$public_url"
 }
 
 # dnf uses a separate cache directory for each repository URL. This links the directory for the new URL to the directory
 # for the upstream URL, so that dnf still finds the downloaded files when it runs without the node. The file imirror-ID
-# names the node, the run, that directory and the time of its metadata, or `none`, until `dnf-cache` has found no old copy
-# in the node's report.
+# names the address in the node's URLs, the run, that directory, the time of its metadata or `none`, and the node, until
+# `dnf-cache` has found no old copy in the node's report.
 # Reads $id, $cachedir, $original, $entries, $list_copy, $node, $run_id, $stage, $kept_since.
 link_cache_directory() {
   [ -n "$cachedir" ] || return 0
@@ -427,16 +422,14 @@ link_cache_directory() {
   [ -d "$cachedir/$original_directory" ] || mkdir -p "$cachedir/$original_directory" || return 0
   [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   if [ "$stage" != packages ] && [ -z "${IMIRROR_CHECK:-}" ]; then
-    printf '%s\n' "$node $run_id $original_directory ${kept_since:-none}"
+    printf '%s\n' "$node $run_id $original_directory ${kept_since:-none} $node_name"
   fi >"$cachedir/imirror-$id"
 } 2>/dev/null
 
-stage=${2:-} sections=''
+stage=${2:-} relay_owner=${3:-${1:-$PPID}} sections=''
 while IFS= read -r line || [ -n "$line" ]; do sections=$sections$line$newline; done
 load_url_hashes
 is_download_due "${1:-}" "$stage" || exit 3
-# The dnf5 wrapper may already have waited for the nodes in vain.
-[ -z "${_imirror_no_node:-}" ] || has_chosen_node=yes node=''
 choose_run_id
 bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")

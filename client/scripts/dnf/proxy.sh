@@ -1,7 +1,7 @@
 
 # --- dnf has one proxy for all URLs of a repository, and needs it for the fallback and for signing keys. Only libcurl's
 # variable `no_proxy` can exempt the node. A caller that can set this variable for dnf passes `sets_no_proxy=yes` before
-# the first section, and receives the value as `ID no_proxy VALUE`. Other callers depend on the proxy to reach the node.
+# the first section, and receives the value as `ID no_proxy VALUE`. Other callers bypass the cache.
 
 # Makes curl use the repository's proxy and CA certificates.
 # Reads the variables of `for_each_section`. Sets $proxy, $curl_options and the environment.
@@ -33,21 +33,16 @@ is_node_proxied() {
   [ -n "$effective_proxy" ] && [ "$proxy_exceptions" != "${no_proxy:-${NO_PROXY:-}}" ]
 }
 
-probed_proxy=''
-# Succeeds unless dnf has to reach the node through a proxy that does not forward its requests. Prints a warning in
-# that case, because only this run knows the proxy variables of its shell.
-# Reads $sets_no_proxy and the variables of `is_node_proxied`. Sets $probed_proxy and $proxy_status, which cache the
-# most recent result, and $why if it fails.
+has_warned_of_proxy=''
+# Succeeds unless dnf would send its requests for the node to a proxy, which cannot reach this machine's relay and must not
+# learn the names in them. Prints a warning in that case, because only this run knows the proxy variables of its shell.
+# Reads $sets_no_proxy and the variables of `is_node_proxied`. Sets $has_warned_of_proxy, and $why if it fails.
 dnf_reaches_node() {
   [ -z "$sets_no_proxy" ] && is_node_proxied || return 0
-  why="the proxy ${effective_proxy##*@} does not forward requests to $node. Add ${node%:*} to no_proxy, or run \
+  why="the proxy ${effective_proxy##*@} would get the requests for the node. Add ${node%:*} to no_proxy, or run \
 imirror-setup in a root shell that has this proxy"
-  if [ "$probed_proxy" != "$proxy_username@$effective_proxy" ]; then
-    probed_proxy=$proxy_username@$effective_proxy
-    (use_network_settings && run_curl -f -m $UPSTREAM_TIMEOUT "http://$node$PROBE") | grep -q FindProxyForURL
-    proxy_status=$?
-    [ "$proxy_status" = 0 ] || [ -n "${IMIRROR_CHECK:-}" ] ||
-      printf 'imirror: warning: this run bypasses the cache, because %s.\n' "$why" >&2
-  fi
-  return "$proxy_status"
+  [ -n "$has_warned_of_proxy${IMIRROR_CHECK:-}" ] ||
+    printf 'imirror: warning: this run bypasses the cache, because %s.\n' "$why" >&2
+  has_warned_of_proxy=yes
+  return 1
 }

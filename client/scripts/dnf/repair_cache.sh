@@ -5,12 +5,19 @@
 # It records the real path but searches for the path with the symbolic link that `dnf-repositories` has created.
 downloads=$2/temporary_files.toml
 
+# An address at which nothing can listen.
+NO_RELAY=127.0.0.1:0
+has_new_relay=''
+
 # Runs COMMAND for each file from `link_cache_directory` that is not empty.
-# Sets $file, $node, $run, $directory, $own_metadata.
+# Reads the variables of `replace_relays`.
+# Sets $file, $node, $run, $directory, $own_metadata, $run_node.
 for_each_run() { # CACHE COMMAND
   for file in "$1"/imirror-*; do
     case $file in *.list | *.list.* | *.solv | *.solvx) continue ;; esac
-    if [ -f "$file" ] && read -r node run directory own_metadata <"$file"; then "$2"; fi
+    [ -f "$file" ] && read -r node run directory own_metadata run_node <"$file" || continue
+    [ -z "$has_new_relay" ] || if [ "$run_node" = "$node_name" ]; then node=$new_relay; else node=$NO_RELAY; fi
+    "$2"
   done
 }
 
@@ -50,12 +57,22 @@ age_metadata() {
 examine_unfinished_run() {
   [ "${run:--}" != - ] && [ "$statuses" != "$empty_reports" ] || return 0
   if [ "$statuses" != "${statuses%000}" ] || ! copies=$(print_old_copies "$run"); then
-    echo "imirror: warning: $node does not respond, so the metadata of ${file##*/imirror-} may be an old copy." >&3
+    echo "imirror: warning: ${run_node:-the node} does not respond, so the metadata of ${file##*/imirror-} may be an old copy." >&3
   elif [ -n "$copies" ]; then
     print_stale_warning "repository ${file##*/imirror-}" >&3
     [ "$own_metadata" != none ] || rm -f "${file%/*}/$directory/$REPOMD"
   fi
 }
+
+# Starts a relay for the unfinished runs of earlier commands, whose relays have ended. Only the node of a run has its report.
+# Sets $has_new_relay, $new_relay, $node_name.
+replace_relays() { # CACHE
+  report_urls=''
+  for_each_run "$1" add_report_url
+  [ -n "$report_urls" ] && [ -e "$HERE/site" ] || return 0
+  find_node || node_name=none
+  has_new_relay=yes new_relay=$node
+} 2>/dev/null
 
 # Examines the runs of all repositories with COMMAND. One process normally shows that all their reports are empty.
 # Sets the variables of `for_each_run`.
@@ -67,7 +84,10 @@ report_old_copies() { # CACHE COMMAND
   for_each_run "$1" "$2"
 } 3>&2 2>/dev/null
 
-[ "$1" != --before-cache-only ] || report_old_copies "$2" examine_unfinished_run
+if [ "$1" = --before-cache-only ]; then
+  replace_relays "$2"
+  report_old_copies "$2" examine_unfinished_run
+fi
 # dnf5 adds its `cacheonly` setting. A command that has downloaded nothing must not examine the run of another.
 if [ "$1" = --after-loading ] && [ "${3:-none}" = none ]; then
   report_old_copies "$2" examine_run

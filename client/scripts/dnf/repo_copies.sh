@@ -10,12 +10,12 @@
 
 # Prints the sed commands that point each cacheable repository to the node. libdnf tries the servers from `mirrorlist`
 # first, then `metalink`, then `baseurl`.
-# Reads $work, $sets_no_proxy, $is_service.
+# Reads $work, $sets_no_proxy, $is_service, $relay_owner.
 print_edits() {
   print_repositories >"$work/read" && print_variable_edits >"$work/variables" && mkdir -p "$work/lists" || return
   sed -e 's/^\(enabled\|gpgcheck\|repo_gpgcheck\|countme\)=\([1yYtT]\|[oO][nN]\).*/\1=1/' \
     -e "1i sets_no_proxy=${sets_no_proxy:-}" -e "1i is_service=${is_service:-}" -f "$work/variables" "$work/read" |
-    "$HERE/dnf-repositories" | while read -r id key urls; do
+    "$HERE/dnf-repositories" '' '' "$relay_owner" | while read -r id key urls; do
     case $key:$urls in
       baseurl:*) ;;
       no_proxy:*) printf 'no_proxy=%s\n' "$urls" >"$work/variable"; continue ;;
@@ -151,7 +151,7 @@ has_moved_repositories() {
 
 case ${1:-} in
   --service)
-    work=${2%/*} is_service=yes
+    work=${2%/*} is_service=yes relay_owner=$PPID
     # If no node responds, PackageKit starts with the original files. If PackageKit is already running, its copies must
     # still be updated.
     rm -f "$2"
@@ -171,7 +171,7 @@ case ${1:-} in
     [ -n "${IMIRROR_CHECK:-}" ] || ! has_moved_repositories || exit
     case ${1:-} in '' | *[!0-9]*) set -- $$ ;; esac
     # The microdnf wrapper exports the line in $work/variable.
-    work=$RUN/dnf.$1 sets_no_proxy=yes
+    work=$RUN/dnf.$1 sets_no_proxy=yes relay_owner=$1
     for old in "$RUN"/dnf.*; do [ -e "/proc/${old##*.}" ] || rm -rf "$old"; done
     rm -rf "$work"
     mkdir -p "$work" 2>/dev/null && chmod 700 "$work" || exit

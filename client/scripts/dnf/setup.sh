@@ -24,7 +24,7 @@ dnf_files() {
   [ -z "$microdnf" ] || in_path microdnf
   [ -z "$packagekit" ] || dnf_for_packagekit
   [ -z "$has_dnf_proxy" ] || ! has_library 'packagekit-backend/libpk_backend_dnf*.so' ||
-    leave "PackageKit, if dnf's settings name a proxy that does not forward requests to the nodes."
+    leave "PackageKit, if dnf's settings name a proxy."
   [ ! -e "$root/usr/bin/rpm-ostree" ] ||
     leave 'rpm-ostree reads its repositories from the deployment that it is upgrading.'
 }
@@ -76,7 +76,7 @@ ExecStartPre=-/bin/sh -c 'mkdir -p $RUN && $HERE/dnf5-no-proxy >$RUN/$name.env'
 EnvironmentFile=-$RUN/$name.env
 ExecStopPost=-/bin/rm -f $RUN/$name.env"
   done
-  note 'Programs that call dnf5 by its full path or use libdnf5 reach the cache only if the proxy forwards their requests.'
+  note 'Programs that call dnf5 by its full path or use libdnf5 bypass the cache, unless no_proxy has 127.0.0.1.'
 }
 
 # Stages the wrapper under each name of dnf5.

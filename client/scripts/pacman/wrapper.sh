@@ -323,7 +323,7 @@ find_program pacman
 user_agent='pacman/7 libalpm/15'
 case $1 in
   --imirror)
-    IMIRROR_CHECK=yes
+    IMIRROR_CHECK=yes relay_owner=$PPID
     parse_arguments "$@"
     unset_node_proxy
     generate_settings
@@ -332,14 +332,14 @@ case $1 in
     ;;
   --imirror=*)
     # Write a pacman.conf for a service such as PackageKit. The file is created only if a repository uses the node.
-    file=${1#*=} kept_since=$NO_OLD_COPY
+    file=${1#*=} kept_since=$NO_OLD_COPY relay_owner=$PPID
     parse_arguments
     rm -f "$file"
     mkdir -p "${file%/*}" && generate_settings && printf %s "$settings" >"$file.$$" && mv "$file.$$" "$file"
     exit
     ;;
   --imirror-list=*)
-    file=${1#*=} kept_since=$NO_OLD_COPY
+    file=${1#*=} kept_since=$NO_OLD_COPY relay_owner=$PPID
     mkdir -p "${file%/*}" && copy_mirror_list "$file"
     exit
     ;;

@@ -1,6 +1,6 @@
 
-# === The imirror binary, which updates the node list automatically and runs the local proxy. The package manager hooks
-# also work without the binary.
+# === The imirror binary, which encrypts the link to a node, updates the node list automatically and runs the local
+# proxy. Without the binary, the package manager hooks cache only HTTP repositories.
 #
 # A node inserts IMIRROR_BINARIES after the first line of this script. That variable has one `SHA256 TARGET` line for
 # each binary that the node serves, so verifying the script verifies the binary too.
@@ -15,9 +15,6 @@ EXEC_LINK=/usr/local/bin/imirror-exec
 
 # The download of the binary is cut off at this size, so that a server that poses as a node cannot fill the disk.
 MAX_BINARY_BYTES=536870912
-
-# Releases have no such binary, so this is the normal state of Alpine and deserves no warning.
-NO_MUSL_BINARY='the node has no imirror binary for musl'
 
 # Finds an imirror binary that runs on this machine. The candidates are the binary of the imirror-client package, the
 # file given with --binary, a download from a node, and the binary that is already installed.
@@ -72,8 +69,6 @@ download_binary() { # "NODE…"
   done
   if [ -z "$may_download" ]; then
     no_binary='--no-binary was given'
-  elif [ -z "$expected" ] && has_only_musl "$root"; then
-    no_binary=$NO_MUSL_BINARY
   elif [ -z "$expected" ]; then
     no_binary="the node has no binary for ${targets%% *}. \
 Copy imirror-${targets%% *} from the release to /usr/lib/imirror/ on the node"
@@ -163,16 +158,16 @@ create_executable() { # PATH
   rm -f "$1" && true >"$1" && chmod 755 "$1"
 } 2>/dev/null
 
-# Tests whether FILE runs on this system and is an imirror binary with the `client` subcommand.
+# Tests whether FILE runs on this system and is an imirror binary that can run a relay.
 # Sets $binary to FILE, or $no_binary to the reason.
 try_binary() { # FILE
   complaint=$(run_in_target "$1" --version 2>&1 </dev/null)
   case $?:$complaint in
     '0:imirror '*)
-      if "$1" client --help >/dev/null 2>&1 </dev/null; then
+      if "$1" client relay --help >/dev/null 2>&1 </dev/null; then
         binary=$1 no_binary=''
       else
-        no_binary="$complaint is too old to run on a client"
+        no_binary="$complaint is too old for these hooks"
       fi
       ;;
     *GLIBC_*) no_binary='the binary needs a newer C library than this system has. Releases need only glibc 2.17' ;;
@@ -231,14 +226,18 @@ label_binary() {
 } >/dev/null 2>&1 9>&-
 
 # If no imirror binary runs on this machine, warns which features are unavailable and explains how to get a binary.
-# Reads $binary, $no_binary and $may_download.
+# Reads $binary, $no_binary.
 describe_binary() {
-  [ -z "$binary" ] && [ -n "$may_download" ] || return 0
-  if [ "$no_binary" = "$NO_MUSL_BINARY" ]; then
-    note "This machine uses a fixed list of nodes, because $no_binary."
+  [ -z "$binary" ] || return 0
+  if accepts_plain_http; then
+    warn 'because of --no-binary, this machine reaches its nodes over plain HTTP, even for HTTPS repositories.' \
+      'Anybody on the network between them can see the names of its packages, and withhold its updates.'
     return
   fi
+  effect='HTTPS repositories bypass the cache, package managers use a fixed list of nodes'
+  [ ! -s "$work/site" ] || effect='all downloads bypass the cache'
   warn "the imirror binary cannot be used on this machine: $no_binary." \
-    "Without the binary, package managers use a fixed list of nodes, and other tools cannot be set up.
-Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE."
+    "Without the binary, $effect, and other tools cannot be set up.
+Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE.
+On a network that you trust, the option --no-binary caches HTTPS repositories over plain HTTP instead."
 }

@@ -44,7 +44,7 @@ print_bypass_reason() { # EXPLANATION
     *': not permitted: '*) say refused ;;
     *Dir::Bin::Methods* | *AllowRedirect*) say settings ;;
     'its host has other settings'* | 'its server has other settings'*) say settings ;;
-    'a copy of its mirror list'* | 'no node responds') say hook ;;
+    'a copy of its mirror list'* | 'no node responds' | "$NO_PRIVATE_LINK") say hook ;;
     *) say upstream ;;
   esac
 }
@@ -73,14 +73,14 @@ covers_whole_setup() {
 }
 
 # Sends the counts to the node, where they replace this machine's earlier report.
-# Reads $alive.
+# Sets $node.
 send_repository_report() {
-  [ -z "$root" ] && [ -n "$alive" ] && covers_whole_setup || return 0
+  covers_whole_setup && connect_to_node && [ -n "$node" ] || return 0
   counts=cached=$(count_verdicts cached)
   for reason in $INTENDED_REASONS $UNINTENDED_REASONS; do
     if count=$(count_verdicts "$reason"); then counts="$counts&$reason=$count"; fi
   done
-  send_counts "$counts" "$alive"
+  send_counts "$counts" "$node"
 }
 
 # Sends a report to the first of the nodes that accepts it. The request runs in the background, so that a node that

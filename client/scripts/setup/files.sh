@@ -233,7 +233,7 @@ copy_into_place() {
     ! exists "$path" || ln "$path" "$old" 2>/dev/null || cp -pP "$path" "$old" || return
     true >"$work/$number.saved" || return
   fi
-  if [ -e "$work/$number.source" ]; then
+  if [ "$content" = "$download" ] && [ "$path" = "$root$BINARY_FILE" ]; then
     ln "$content" "$new" 2>/dev/null || cp -p "$content" "$new"
   elif exists "$content"; then
     cp -pP "$content" "$new"
@@ -345,6 +345,7 @@ show_changes() {
     differ "$path" "$content" || continue
     record_difference "$path" "$content"
     case $action:$path in check:* | *:"$root$SELF" | *:"$root$BINARY_FILE" | *:"$root$MANUAL_PAGE") continue ;; esac
+    case $path in "$root$JOB_HOOKS"/binary/*) continue ;; esac
     if [ -h "$content" ]; then
       say "+++ $path: link to $(readlink "$content")"
       continue

@@ -39,7 +39,7 @@ main() {
 '
   work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
   no_binary='' is_any_installed='' is_any_working='' is_accepted=''
-  dry_run='' json='' download='' is_state_new='' chosen='' left_out=''
+  dry_run='' json='' download='' is_state_new='' chosen='' left_out='' test_node=''
   find_source_port
   use_package "$@"
   trap clean_up EXIT
@@ -80,12 +80,10 @@ run_with_sudo() { # ARGUMENT…
   if is_run_from_file; then
     set -- "$0" "$@"
   else
-    # Only /-/setup sets this variable. A user may have checked the SHA-256 of /-/setup.sh, so never replace it.
+    # Only /-/setup sets this variable.
     [ -n "${IMIRROR_SOURCE:-}" ] || return 0
-    for source in $IMIRROR_SOURCE $site_nodes $fixed_nodes ''; do
-      [ -n "$source" ] || return 0
-      ! script=$(get 30 "http://$source/-/setup") || break
-    done
+    script=$(print_own_script "$IMIRROR_SOURCE $site_nodes $fixed_nodes") || return 0
+    script="IMIRROR_SOURCE='$IMIRROR_SOURCE'$newline$script"
     set -- -s -- "$@"
   fi
   trap - EXIT HUP INT PIPE TERM
@@ -223,6 +221,7 @@ stage_shared_files() {
   [ -n "$package" ] || write "$MANUAL_PAGE" 644 manual_page
   stage_binary
   [ ! -s "$work/site" ] || write "$HERE/site" 644 cat "$work/site"
+  ! accepts_plain_http || write "$HERE/plain-http" 644 say "# $OURS. HTTPS repositories may use plain HTTP to a node."
   # shellcheck disable=SC2086
   write "$HERE/nodes" 644 printf '%s\n' $nodes
   [ -n "$bases" ] || bases=$(cat "$root$HERE/bases" 2>/dev/null)
@@ -284,9 +283,10 @@ are_builds_requested() {
 }
 
 # Tests one package manager after its files have been installed, and removes those files again if the test fails.
-# Reads $alive. Sets $family, $node, $ready, $why and $is_any_working.
+# Sets $family, $node, $ready, $why and $is_any_working.
 test_family() { # FAMILY
-  family=$1 node=$alive ready='' why=''
+  connect_to_node
+  family=$1 ready='' why=''
   if [ -n "$root" ] || "${family}_check"; then
     report_family
     [ -n "$root" ] || check_services
@@ -394,10 +394,7 @@ stage_script_copy() {
     cp "$0" "$work/script"
   else
     # The script was read from a pipe, so it has to be downloaded again.
-    for source in $sources; do
-      get 10 "http://$source/-/setup.sh" >"$work/script"
-      ! is_script "$work/script" || break
-    done
+    print_own_script "$sources" >"$work/script"
   fi
   is_script "$work/script" || cp "$root$SELF" "$work/script" 2>/dev/null
   if is_script "$work/script"; then
@@ -411,6 +408,18 @@ stage_script_copy() {
 To undo the setup, run the setup command again as root, and end it with: sh -s -- --undo"
   fi
 }
+
+# Prints this script from the first node that has it. The download uses plain HTTP, so it must match the checksum that a node
+# inserts as the second line.
+print_own_script() ( # "NODE…"
+  for source in $1; do
+    text=$(get 30 "http://$source/-/setup.sh" | sed 2d) checksum=$(say "$text" | sha256sum)
+    [ "${checksum%% *}" = "${IMIRROR_SCRIPT:-none}" ] || continue
+    say "$text" | sed "1a IMIRROR_SCRIPT=$IMIRROR_SCRIPT"
+    exit
+  done
+  exit 1
+) 2>/dev/null
 
 # Stages the link to $SELF, unless /usr is read-only.
 stage_command_link() {

@@ -1,7 +1,7 @@
 
-# === Choosing nodes. A client has either a fixed list of nodes, in $HERE/nodes, or an automatic list. With an automatic
-# list, the imirror binary discovers the nodes of the site (cluster) whose key is pinned in $HERE/site, and $HERE/nodes
-# is used only while the binary cannot run.
+# === Choosing nodes. $HERE/nodes lists the nodes that the setup was given. A client with the imirror binary also has
+# $HERE/site, with the key of the nodes' site (cluster). It uses either a fixed list of nodes, or an automatic list, for
+# which the binary discovers the site's nodes.
 
 # The directory in which the imirror binary saves the site's current node list.
 STATE=/var/lib/imirror-client
@@ -83,10 +83,15 @@ $working, which does. Check the address, or add --force to replace the nodes any
 
 # Prints the node that the installed hooks would use now, if there is one.
 find_installed_node() {
-  if can_ask_binary; then ask_binary; else responding_nodes "$(installed_nodes)" | cut -d ' ' -f 1; fi
+  if [ -e "$root$HERE/site" ]; then ask_binary; else responding_nodes "$(installed_nodes)" | cut -d ' ' -f 1; fi
 }
 
-# Succeeds if this machine has an automatic node list (a pinned site key) and the installed imirror binary runs.
+# Succeeds if the installed setup has an automatic node list.
+has_automatic_list() {
+  [ -e "$root$HERE/site" ] && ! grep -q '^fixed *= *true' "$root$HERE/site"
+}
+
+# Succeeds if this machine has a pinned site key and the installed imirror binary runs.
 can_ask_binary() {
   [ -e "$root$HERE/site" ] && [ -s "$root$BINARY" ] && "$root$BINARY" client choose --help
 } </dev/null >/dev/null 2>&1
@@ -101,14 +106,24 @@ ask_binary() { # [OPTION]
 
 # Makes the imirror binary fetch and save the site's full node list, so that this machine keeps working if the nodes
 # given at setup are later replaced. A machine with a fixed list reports that to its node, for the list of clients.
-# Reads $is_following, $alive.
+# Reads $alive.
 learn_nodes() {
   [ -z "$root" ] || return 0
-  if [ -n "$is_following" ]; then
+  if [ -e "$HERE/site" ]; then
     "$BINARY" client choose </dev/null >/dev/null 2>&1
   elif [ -n "$alive" ]; then
     get 2 "http://$alive$PROBE?fixed-list" >/dev/null || true
   fi
+}
+
+# Chooses the node for the tests and the report as a hook does, unless that has been done. The relay ends with this script.
+# Reads $alive. Sets the variables of `find_node`, and $test_node, because other functions change $node.
+connect_to_node() {
+  if [ -z "$test_node" ] && [ -n "$alive" ] && [ -z "$root" ]; then
+    if [ -e "$HERE/site" ]; then find_node; else node=$alive node_name=$alive; fi
+    test_node=$node
+  fi
+  node=$test_node
 }
 
 # Warns that a node does not respond. A new --node host name that does not resolve is an error instead, because the name
@@ -152,30 +167,40 @@ lasting_name() { # NODE
 # Succeeds if the site key in $HERE/site is already pinned for the requested site. The setup then keeps that key.
 # Otherwise a repeated setup, such as a package upgrade on a foreign network, would trust whichever node has the
 # configured address there.
-# Reads $site_nodes, $site_key and $nodes.
+# Reads $site_nodes, $fixed_nodes, $site_key and $nodes.
 is_pin_current() {
-  [ -n "$site_nodes" ] && has_same_nodes && grep -qsF -e "$site_key" "$root$HERE/site"
+  has_same_nodes && grep -qsF -e "$site_key" "$root$HERE/site" || return
+  if has_automatic_list; then [ -n "$site_nodes" ]; else [ -n "$fixed_nodes" ]; fi
 }
 
-# Writes the site key to pin into $work/site. The client gets a fixed list of nodes instead if it has no imirror binary,
-# or if the nodes are too old to sign their node list.
-# Reads $site_nodes, $site_key, $nodes, $alive and $binary. Sets $is_following.
+# Writes the site key to pin into $work/site. A client without a key has a fixed list, and reaches its nodes over plain HTTP.
+# Reads $site_nodes, $fixed_nodes, $site_key, $nodes, $alive, $binary and $may_download. Sets $is_following.
 pin_site() {
-  [ -n "$site_nodes" ] || return 0
   # shellcheck disable=SC2086
-  if is_pin_current; then
+  if [ -z "$binary$may_download" ]; then
+    return 0
+  elif is_pin_current; then
     cp "$root$HERE/site" "$work/site" || no_room
   elif [ -z "$binary" ]; then
     return 0
-  elif ! "$binary" client pin ${site_key:+--key="$site_key"} $nodes >"$work/site" 2>"$work/error" </dev/null; then
+  elif ! "$binary" client pin ${site_key:+--key="$site_key"} ${fixed_nodes:+--fixed} $nodes \
+    >"$work/site" 2>"$work/error" </dev/null; then
     why=$(sed 's/^imirror: //' "$work/error")
     [ -z "$site_key" ] || fail "nothing was changed: $why"
-    [ -n "$alive" ] || fail "nothing was changed: no node responds at $(names "$nodes"). To set up this machine while \
-its site is unreachable, specify the site key too (--site-key)." $EXIT_NO_NODE
+    [ -n "$alive$fixed_nodes" ] || fail "nothing was changed: no node responds at $(names "$nodes"). To set up this \
+machine while its site is unreachable, specify the site key too (--site-key)." $EXIT_NO_NODE
     : >"$work/site"
-    warn "this machine uses a fixed list of nodes, which is not updated automatically: $why"
+    warn "this machine has no site key, so its HTTPS repositories bypass the cache: $why" \
+      'Run the setup command again while a node responds, or add the option --site-key.'
     return 0
   fi
+  [ -n "$site_nodes" ] || return 0
   is_following=yes
   note 'This machine updates its node list automatically, so it will also use nodes that are added later.'
+}
+
+# Succeeds if the administrator has accepted plain HTTP for HTTPS repositories, now or earlier, and it is still needed.
+# Reads $may_download.
+accepts_plain_http() {
+  [ ! -s "$work/site" ] && { [ -z "$may_download" ] || [ -e "$root$HERE/plain-http" ]; }
 }

@@ -26,7 +26,7 @@ Other options:
   --base ID=URL     dnf, zypper: use this base URL for a repository that has only a mirror list
   --root DIRECTORY  set up the system under this directory, such as a mounted image
   --binary FILE     install this imirror binary instead of downloading one
-  --no-binary       do not download the imirror binary
+  --no-binary       do not download the imirror binary; without one, even HTTPS repositories use plain HTTP to a node
   --no-install      do not install packages
   --strict          with --status: fail if a repository bypasses the cache unintentionally
   --json            print the result as JSON on standard output, and all messages on standard error
@@ -85,8 +85,8 @@ read_options() { # ARGUMENT…
   [ "$action" != status ] || [ -z "$undo$fixed_nodes$site_nodes$site_key" ] ||
     wrong_usage '--status shows the installed setup, so it cannot be combined with --undo, --node or --site.'
   [ -n "$undo" ] || [ "$action" = status ] || find_default_nodes
-  [ -z "$fixed_nodes" ] || [ -z "$site_nodes$site_key" ] ||
-    wrong_usage '--node sets a fixed list of nodes, so it cannot be combined with --site or --site-key.'
+  [ -z "$fixed_nodes" ] || [ -z "$site_nodes" ] ||
+    wrong_usage '--node sets a fixed list of nodes, so it cannot be combined with --site.'
 }
 
 # Exits with the status for wrong usage.
@@ -184,11 +184,12 @@ find_default_nodes() {
   [ -n "$fixed_nodes$site_nodes" ] || for name in ${IMIRROR_NODE:-}; do set_option --node "$name"; done
   if [ -z "$fixed_nodes$site_nodes" ] && [ -n "${IMIRROR_SITE:-}" ]; then
     for name in $IMIRROR_SITE; do set_option --site "$name"; done
-    is_served=yes site_key=${site_key:-${IMIRROR_SITE_KEY:-}}
+    is_served=yes
   fi
+  site_key=${site_key:-${IMIRROR_SITE_KEY:-}}
   [ -n "$fixed_nodes$site_nodes" ] || [ -z "$package" ] || read_package_settings
   [ -n "$fixed_nodes$site_nodes" ] || for name in $(installed_nodes); do
-    if [ -e "$root$HERE/site" ] || [ -n "$site_key" ]; then option=--site; else option=--node; fi
+    if has_automatic_list || { [ -n "$site_key" ] && [ ! -e "$root$HERE/site" ]; }; then option=--site; else option=--node; fi
     set_option $option "$name" "$HERE/nodes:"
   done
   [ -z "$fixed_nodes$site_nodes" ] || return 0

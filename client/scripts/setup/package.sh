@@ -46,8 +46,8 @@ read_package_settings() {
       *) fail "$position: unknown key \`$key\`; expected site, site_key, node, family or exclude" $EXIT_USAGE ;;
     esac
     for value in $values; do set_option "$option" "$value" "$position: $key ="; done
-    [ -z "$fixed_nodes" ] || [ -z "$site_nodes$site_key" ] ||
-      fail "$position: \`node\` sets a fixed list of nodes, so it cannot be combined with a site or its key" $EXIT_USAGE
+    [ -z "$fixed_nodes" ] || [ -z "$site_nodes" ] ||
+      fail "$position: \`node\` sets a fixed list of nodes, so it cannot be combined with \`site\`" $EXIT_USAGE
   done <<END
 $(say "$settings" | tr "\\r\"'," '    ')
 END

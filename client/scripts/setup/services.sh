@@ -29,8 +29,11 @@ show_copy() { # SERVICE NAME FILE COMMAND [LINE [WATCHED…]]
   service=$1 copier=imirror-$2 shown=$3 command=$4 line=${5:-} copy=$RUN/$2/${3##*/}
   shift $(($# > 4 ? 5 : 4))
   has_service "$service" || return
+  # zypper's copies contain no address, and its resolver starts a relay for the service.
+  relay_unit='' relay_lines=''
+  [ "$family" = zypper ] || service_relay
   unit "$service.service.d/imirror.conf" "[Unit]
-Wants=$copier.service${1:+ $copier.path}
+Wants=$copier.service${1:+ $copier.path}${relay_unit:+ $relay_unit}
 After=$copier.service${1:+ $copier.path}
 
 [Service]
@@ -38,10 +41,10 @@ BindPaths=-$copy:$shown${line:+$newline$line}"
   say "$family $service $shown" >>"$work/bound"
   unit "$copier.service" "[Unit]
 Description=Copy of $shown that uses an IntelligentMirror node
-StartLimitIntervalSec=0
+StartLimitIntervalSec=0${relay_unit:+${newline}After=$relay_unit}
 
 [Service]
-Type=oneshot
+Type=oneshot$relay_lines
 ExecStart=-/bin/sh -c 'test -e $shown && timeout 12 $command$copy || rm -f $copy'"
   [ $# = 0 ] || unit "$copier.path" "[Unit]
 Description=Watch for changes that affect the copy of $shown
@@ -49,6 +52,26 @@ StopWhenUnneeded=yes
 
 [Path]
 $(printf 'PathChanged=%s\n' "$@")"
+}
+
+# Stages the relay for the services of the current package manager. A copy contains the relay's address, and outlives the
+# command that writes it, so this relay runs for as long as one of those services does.
+# Reads $family. Sets $relay_unit, and $relay_lines, which pass the address to the commands of another unit.
+service_relay() {
+  relay_unit=imirror-relay-$family.service relay_file=/run/imirror-relay-$family/address
+  relay_lines="${newline}Environment=_imirror_relay=none${newline}EnvironmentFile=-$relay_file"
+  grep -qF " $UNITS/$relay_unit" "$work/files" || unit "$relay_unit" "[Unit]
+Description=Relay from the services of $family to an IntelligentMirror node
+ConditionPathExists=$HERE/site
+StopWhenUnneeded=yes
+StartLimitIntervalSec=0
+
+[Service]
+Type=forking
+GuessMainPID=no
+TimeoutStartSec=8
+RuntimeDirectory=imirror-relay-$family
+ExecStart=-/bin/sh -c '$BINARY_FILE client relay | sed -n \"s/^127[^ ]*/_imirror_relay=&/; s/ .*//p\" >$relay_file'"
 }
 
 # Removes imirror's service drop-ins if systemd cannot create bind mounts, as in many containers. The services would

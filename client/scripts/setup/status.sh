@@ -31,20 +31,13 @@ show_status() {
 }
 
 # Reports the package managers that run in another root directory, if this machine has a program that creates one.
-# Reads $binary, $alive and $nodes.
+# Reads $binary.
 describe_nested_systems() {
   are_builds_requested || { [ -z "$binary" ] && has_only_musl "$root"; } || ! has_program podman dockerd ||
     leave "packages in image builds and CI jobs: the default setup leaves them out. Run \`imirror-setup --family builds\`"
   ! has_program podman dockerd containerd incus lxc systemd-nspawn debootstrap mmdebstrap mock schroot ||
-    leave "packages in other containers and chroots: they have their own package managers. Run this inside them: \
-$(print_setup_command "${alive:-${nodes%% *}}")"
-}
-
-# Prints the setup command with a download program that this machine has.
-print_setup_command() { # NODE
-  downloader="curl -fsS --noproxy '*'"
-  command -v curl >/dev/null || downloader="env no_proxy='*' wget --proxy=off -qO-"
-  say "$downloader 'http://$1/-/setup' | sh"
+    leave "packages in other containers and chroots: they have their own package managers. Run the setup command \
+inside them"
 }
 
 # Prints which node is used, and why.
@@ -52,24 +45,24 @@ print_setup_command() { # NODE
 show_node() {
   say "Node: ${alive:-none}"
   if can_ask_binary; then
-    is_following=yes
     ask_binary --explain | sed 's/^/  /'
-    return 0
-  fi
-  if [ ! -e "$root$HERE/site" ]; then
-    say "  This machine has a fixed list and uses the first node that responds: $(names "$nodes")"
-    [ -z "$binary" ] || [ -e "$root/var/lib/imirror-workstation" ] ||
-      say '  To update the node list automatically instead, run the setup command again without --node.'
+  elif [ -e "$root$HERE/site" ]; then
+    say '  The imirror binary does not run, so downloads bypass the cache. Run the setup command again.'
   else
-    say "  The imirror binary does not run, so this machine uses the first of these nodes that responds: \
-$(names "$nodes")"
+    say "  This machine has a fixed list and uses the first node that responds, over plain HTTP: $(names "$nodes")"
+  fi
+  if has_automatic_list; then
+    is_following=yes
+  elif [ -n "$binary" ] && [ ! -e "$root/var/lib/imirror-workstation" ]; then
+    say '  To update the node list automatically instead, run the setup command again without --node.'
   fi
 }
 
 # Reports whether the downloads of one package manager or tool go through a node.
 # Reads $family, $alive and $known_families. Sets $node and $why. Appends to $ready.
 show_family() {
-  node=$alive why=''
+  connect_to_node
+  why=''
   if ! is_listed "$family" "$known_families"; then
     report_bypass incomplete "$family: it has not been set up. Run $SELF to set it up"
     # The setup may have left it out on purpose, so it counts only if --family selects it.

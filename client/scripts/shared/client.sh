@@ -87,11 +87,11 @@ request() { # SECONDS URL
       why=${answer#*'imirror; details="'}
       why=${why%%\"*}
       # Drop the text after the semicolon, which is advice for the node's administrator.
-      why="$node: ${why%%; *}"
+      why="$node_name: ${why%%; *}"
       ;;
-    *' (imirror)'*) why="$node responded with status $code" ;;
+    *' (imirror)'*) why="$node_name responded with status $code" ;;
     # The node's entry in `Via` is missing. BusyBox's wget also omits all headers of an error.
-    *) why="the request failed with status $code, possibly from a proxy or firewall on the way to $node" ;;
+    *) why="the request failed with status $code, possibly from a proxy or firewall on the way to $node_name" ;;
   esac
   return 1
 }
@@ -101,8 +101,8 @@ request() { # SECONDS URL
 request_with_node_login() { # URL
   request $NODE_TIMEOUT "$1" && return
   case $code in
-    307) why="$node does not offer its logins under this name. Set public_address on the node, or use its IP address" ;;
-    403) why="$node has no login for it that this machine may use, and its own is never sent to a node" ;;
+    307) why="$node_name does not offer its logins under this name. Set public_address on the node, or use its IP address" ;;
+    403) why="$node_name has no login for it that this machine may use, and its own is never sent to a node" ;;
   esac
   return 1
 }
@@ -139,7 +139,7 @@ node_stores() { # URL
   # The node's own entry is the last one in the headers.
   case $(printf '%s\n' "$answer" | sed '/^ *$/,$d' | grep -i '^ *cache-status:' | sed '$!d;s/.*,//') in
     *fwd=bypass*)
-      why="$node forwards the repository's metadata without storing it. The mirror forbids caching, or the node cannot \
+      why="$node_name forwards the repository's metadata without storing it. The mirror forbids caching, or the node cannot \
 write to its cache"
       return 1
       ;;
@@ -150,13 +150,13 @@ write to its cache"
 # upstream. That probe is skipped after a short request, so that a node that is down delays a hook only once.
 # Reads $node. Sets $why.
 explain_silence() { # SECONDS URL
-  why="$node does not respond"
+  why="$node_name does not respond"
   set -- "$1" "${2#"http://$node/"}"
   set -- "$1" "${2#-/list/*/}"
   set -- "$1" "${2#-/live/}"
   set -- "$1" "${2#HTTPS///}"
   case $2 in -/* | by-digest/* | http:*) return ;; esac
-  [ "$1" -lt 10 ] || ! is_node "$node" || why="$node cannot reach ${2%%/*} within $1 seconds"
+  [ "$1" -lt 10 ] || ! is_node "$node" || why="$node_name cannot reach ${2%%/*} within $1 seconds"
 }
 
 # The path used to probe a node. /-/health is unsuitable because it returns 503 when the disk is full, although the node
@@ -206,36 +206,49 @@ is_node_proxy_up() {
   [ "$is_proxy_up" = yes ]
 }
 
-# Chooses the node for this run, and fails if there is none. With an automatic node list, `imirror client choose`
-# selects the node. The fixed list in $HERE/nodes is used otherwise, and also if the imirror binary is broken. URL is a
-# repository that the package manager reaches without a proxy. If that repository's server is much nearer than any node,
+# The process with which the relay ends. A hook that runs for another process sets this to that process's ID.
+relay_owner=$$
+# $node is the address in the URLs for the node, and $node_name the node's own address.
+node='' node_name='' is_relayed=''
+
+# Chooses the node for this run, and fails if there is none. A machine with a site key reaches its node only through a
+# relay, even if its imirror binary is broken. Any other machine uses plain HTTP and the fixed list in $HERE/nodes. URL is
+# a repository that the package manager reaches without a proxy. If that repository's server is much nearer than any node,
 # no node is used.
-# Reads $HERE, $IMIRROR_CHECK and the proxy variables. Sets $is_binary_working, and $node, which is empty if it fails.
-# Sets $login_node for `node_has_logins` if the node's list shows that it has no login for this machine.
+# Reads $HERE, $relay_owner, $IMIRROR_CHECK, $_imirror_relay and the proxy variables. Sets $is_relayed, $node_name, and
+# $node, which is empty if it fails. Sets $login_node for `node_has_logins` if the node has no login for this machine.
 find_node() { # [URL]
-  is_binary_working=''
-  if [ -e "$HERE/site" ]; then
-    case ${IMIRROR_CHECK:-}${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:${1:-} in
-      :http://* | :https://*) server_of "$1" && set -- --server "$server" ;;
-      *) set -- ;;
-    esac
-    # `imirror client choose` has its own timeout, so this timeout only guards against a damaged binary.
-    node=$(export IMIRROR_REPORT_LOGINS=1 && exec timeout 5 "$HERE/imirror" client choose "$@" </dev/null)
-    case $?:${node% no-logins} in
-      0:*[!]A-Za-z0-9._:[-]*) ;;
-      0:?*:[0-9]*)
-        case $node in *' no-logins') node=${node% *} && login_node=-$node ;; esac
-        is_binary_working=yes
-        return 0
-        ;;
-      # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
-      # addresses may now belong to other machines.
-      [34]:) return 1 ;;
-    esac
+  node='' is_relayed=''
+  if [ ! -e "$HERE/site" ]; then
+    find_first_passing is_node <"$HERE/nodes" && node=$first_passing node_name=$first_passing
+    return
   fi
-  node=''
-  find_first_passing is_node <"$HERE/nodes" && node=$first_passing
+  # A service has a relay of its own. See `service_relay` in the setup script.
+  if [ -n "${_imirror_relay:-}" ]; then
+    [ "$_imirror_relay" != none ] && is_node "$_imirror_relay" || return
+    node=$_imirror_relay node_name='the node' is_relayed=yes
+    return
+  fi
+
+  case ${IMIRROR_CHECK:-}${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:${1:-} in
+    :http://* | :https://*) server_of "$1" && set -- --server "$server" ;;
+    *) set -- ;;
+  esac
+  # The relay has its own timeout, so this timeout only guards against a damaged binary.
+  relay=$(exec timeout 5 "$HERE/imirror" client relay --owner "$relay_owner" "$@" </dev/null)
+  case $relay in *[!]A-Za-z0-9.:\ [-]*) return 1 ;; 127.0.0.1:[0-9]*' '?*) ;; *) return 1 ;; esac
+  node=${relay%% *} node_name=${relay#* } node_name=${node_name%% *} is_relayed=yes
+  case $relay in *' no-logins') login_node=-$node ;; esac
 } 2>/dev/null
+
+NO_PRIVATE_LINK='this machine reaches its node only over plain HTTP, which would take away the protection of HTTPS'
+
+# Succeeds if the way to the node protects these URLs as well as their own scheme does, or the administrator has accepted
+# plain HTTP with --no-binary.
+# Reads $HERE, $is_relayed. Sets $why if it fails.
+link_protects() { # URL…
+  case $is_relayed:$* in :*https://*) [ -e "$HERE/plain-http" ] || { why=$NO_PRIVATE_LINK && return 1; } ;; esac
+}
 
 # Succeeds if the node confirms within two seconds that it can reach the upstream server.
 # Reads the variables of `node_confirms`.
@@ -244,10 +257,10 @@ node_reaches() { # SCHEME://HOST[:PORT]
 }
 
 # Succeeds if the node responds to PATH with 200 within two seconds. The imirror binary starts faster than curl. Its
-# other exit statuses mean that it cannot send the request, for example because it is an earlier version.
-# Reads $HERE, $node, $is_binary_working.
+# other exit statuses mean that it cannot send the request, for example because an upgrade is replacing it.
+# Reads $HERE, $node, $is_relayed.
 node_confirms() { # PATH
-  if [ -n "${is_binary_working:-}" ]; then
+  if [ -n "$is_relayed" ]; then
     "$HERE/imirror" client probe "$node" "$1"
     case $? in 0) return 0 ;; 3 | 5) return 1 ;; esac
   fi

@@ -30,7 +30,7 @@ case ${BASH_VERSINFO+bash}:$- in bash:*p*) ;; bash:*) exec "$BASH" --posix -p "$
       _ | BASH* | SHELLOPTS | *UID | PPID | OPTIND | PWD | OLDPWD | SHLVL) ;;
       # Keep the variables that set the package manager's proxy, CA certificates, configuration paths and resolver.
       *_proxy | *_PROXY | SSL_CERT_* | CURL_CA_BUNDLE | HOME | XDG_RUNTIME_DIR | APK_CONFIG | ZYPP_CONF) ;;
-      RES_OPTIONS | LOCALDOMAIN | IMIRROR_CHECK | _imirror_no_node) ;;
+      RES_OPTIONS | LOCALDOMAIN | IMIRROR_CHECK | _imirror_relay) ;;
       *) unset "${imirror_word%%=*}" ;;
     esac
   done

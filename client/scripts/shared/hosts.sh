@@ -17,14 +17,17 @@ RESOLVER_FILE=/etc/resolv.conf
 # `public`.
 dns_results=$newline
 
-# Succeeds unless this machine has an address to compare for the host of a URL, and the node does not confirm it.
+# Succeeds if the node can stand in for the servers of these URLs: the link to it protects them, and it confirms each
+# address that this machine has to compare.
 # Reads $node. Sets the variables of `look_up_hosts` and `compare_hosts`.
-node_resolves_alike() { # URL…
+node_can_stand_in() { # URL…
+  link_protects "$@" || return
   look_up_hosts "$@"
   compare_hosts "$@"
 }
 
-# Like `node_resolves_alike`, but sends no further DNS queries.
+# Succeeds unless this machine has an address to compare for the host of a URL, and the node does not confirm it. Sends
+# no further DNS queries.
 # Reads $node, $dns_results. Sets $checked_hosts, which caches the results, and $why if it fails.
 compare_hosts() { # URL…
   for checked_url; do

@@ -62,7 +62,7 @@ look_up_mirrors() { # MIRROR…
 # Succeeds if URL may be requested from a node. The node is chosen when the first cacheable URL is found.
 # Reads $is_signed. Sets $node, and $why if it fails.
 may_request_from_node() { # URL
-  is_cacheable "$1" "${is_signed:-}" && require_node "$1" && node_resolves_alike "$1"
+  is_cacheable "$1" "${is_signed:-}" && require_node "$1" && node_can_stand_in "$1"
 }
 
 # Maps a mirror to its `live` entry. Fails in the same cases as `at_node`.
@@ -101,10 +101,10 @@ is_recent_enough() { # TEXT
   [ "${latest_timestamp:-0}" -ge "${kept_since:-0}" ]
 }
 
-# Reads $node, $IMIRROR_CHECK.
+# Reads $IMIRROR_CHECK.
 print_stale_warning() { # NAME
   [ -n "${IMIRROR_CHECK:-}" ] || printf '%s\n' \
-    "imirror: warning: $1 is unavailable, so an old copy of its metadata from $node is used. Updates may be missing."
+    "imirror: warning: $1 is unavailable, so an old copy of its metadata from the cache is used. Updates may be missing."
 }
 
 # --- zypper and apk cannot fail over, so their hooks try the entries for them. The setup's test does the same.

@@ -48,9 +48,8 @@ needs_node_anyway() {
 # Reads $work, $login_url. Sets the variables of `find_node`.
 choose_node_for_resolver() {
   if [ -s /etc/sysconfig/proxy ] && [ -n "$(print_system_proxy_setting HTTPS_PROXY)" ]; then
-    find_node
+    find_node_for_run
   else
-    find_node "$login_url"
-  fi || { true >"$work/gone" && return 1; }
-  read_uptime && printf '%s %s %s\n' "$node" "$uptime" "$is_binary_working" >"$work/node"
+    find_node_for_run "$login_url"
+  fi
 }

@@ -25,3 +25,20 @@ fi
 
 # This file in zypper's cache lists the unchecked old copies by their latest timestamps. See shared/mirrors.sh.
 UNCHECKED_COPIES_FILE=imirror-old-copies
+
+# Chooses the node, and saves the choice in $work/node. The resolvers of a run start at the same time, and share one relay.
+# Reads $work. Sets the variables of `find_node`.
+find_node_for_run() { # [URL]
+  flock 7
+  read_saved_node || { [ ! -e "$work/gone" ] && find_node "$@" && save_node; } || { true >"$work/gone" && return 1; }
+} 2>/dev/null 7>>"$work/choosing"
+
+# Reads $work. Sets $node, $probed_at, $node_name, $is_relayed.
+read_saved_node() {
+  read -r node probed_at node_name is_relayed <"$work/node"
+} 2>/dev/null
+
+# Reads $work and the variables of `find_node`.
+save_node() {
+  read_uptime && printf '%s\n' "$node $uptime $node_name $is_relayed" >"$work/node.$$" && mv "$work/node.$$" "$work/node"
+}

@@ -11,6 +11,8 @@ MISSING_MIRROR=dir:/dev/null
 work=${ZYPP_CONF%/*}
 work=${work##*/}
 work=$RUN/${work:-packagekit} url='' list='' again='' mirror_number='' proxy=''
+# A run's directory is named after the process of zypper.
+case $work in */zypper.[0-9]*) relay_owner=${work##*.} ;; *) relay_owner=$PPID ;; esac
 user_agent=$ZYPP_USER_AGENT why='no node responds' tab='	' is_signed=yes
 # PackageKit keeps its results for many commands, which must not share a run.
 [ -n "${IMIRROR_CHECK:-}" ] || sends_early_requests=${ZYPP_CONF:+yes}
@@ -54,21 +56,19 @@ load_postponed_run() {
 # Chooses the node once per zypper run. After a probe has failed, the rest of the run uses no node. The chosen node is
 # probed again when libzypp retries after a failed URL, and when the last probe is over a minute old, for example
 # because zypper has waited at a prompt.
-# Reads $work, $again, $url, $list, $proxy_query, $uptime. Sets $node, $is_binary_working.
+# Reads $work, $again, $url, $list, $proxy_query, $uptime. Sets the variables of `find_node`.
 load_node() {
   [ ! -e "$work/gone" ] || return
-  if read -r node probed_at is_binary_working <"$work/node"; then
+  if read_saved_node; then
     if [ "$again" != 2 ] && { [ -n "$again" ] || [ $((uptime - ${probed_at:-0})) -lt 60 ]; }; then return; fi
     # PackageKit can run for days, and must not stay with one result.
     [ -n "$ZYPP_CONF$again" ] || rm -f "$work/results"
-    is_node "$node"
+    if is_node "$node"; then save_node; else true >"$work/gone" && return 1; fi
   elif [ -e "$work/proxy" ] || [ -n "$proxy_query" ]; then
-    find_node
+    find_node_for_run
   else
-    find_node "$url$list"
-  fi && printf '%s %s %s\n' "$node" "$uptime" "${is_binary_working:-}" >"$work/node" && return
-  true >"$work/gone"
-  return 1
+    find_node_for_run "$url$list"
+  fi
 } 2>/dev/null
 
 # Finds the repository's base URLs, or the mirrors in its metalink or mirror list. The node is always queried for the
@@ -77,7 +77,7 @@ load_node() {
 load_mirrors() {
   mirrors=$url
   if [ -n "$list" ]; then
-    if [ -n "$node" ] && node_resolves_alike "$list" && list_at_node "$list"; then
+    if [ -n "$node" ] && node_can_stand_in "$list" && list_at_node "$list"; then
       url_of_file "$at" '' && mirrors=$(get $UPSTREAM_TIMEOUT "$file_url")
     fi
     text=$(download_list "$list") && mirrors=$text
@@ -200,7 +200,7 @@ has_old_libzypp() {
 # Reads $url, $is_signed. Sets $results, or $why if it fails.
 resolve_with_login() {
   why=$PRIVATE
-  is_cacheable_without_login "$url" "$is_signed" && node_resolves_alike "$public_url" && node_login_works "$url" &&
+  is_cacheable_without_login "$url" "$is_signed" && node_can_stand_in "$public_url" && node_login_works "$url" &&
     results=" $at?proxy=_none_"
 }
 

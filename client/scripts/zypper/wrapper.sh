@@ -189,7 +189,9 @@ case $1 in
   --imirror)
     export IMIRROR_CHECK=yes
     unset_node_proxy
-    make_run_directory zypper && { copy_settings || :; } && print_report
+    # The report names URLs of the relay, which must therefore end with the caller.
+    relay_owner=$PPID
+    make_run_directory zypper && { find_node_for_run; copy_settings || :; } && print_report
     rm -rf "$work"
     exit 0
     ;;

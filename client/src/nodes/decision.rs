@@ -1,14 +1,13 @@
 //! Decides, from the responses so far, which node to use or what to wait for. This module does no I/O.
 //!
-//! 1. A node is usable if it has returned a freshly signed list of the site's nodes, and such a list has its address.
+//! 1. A node is usable if it has proved the site's key, and has sent a list of the site's nodes that includes itself.
 //! 2. The nearest usable node determines the zone (group of nearby nodes). A near node in the client's subnet wins.
 //! 3. The client orders that zone's nodes by their share of clients (weight), and takes the first usable, near node.
-//! 4. If no node is usable, the client accepts a node's former address as a port that is forwarded to the node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use imirror_common::node_list::{ListedNode, NodeList, VerifiedNodeList};
+use imirror_common::node_list::{ListedNode, NodeList};
 use imirror_common::site_key::SiteKey;
 
 use super::network::LocalNetwork;
@@ -27,7 +26,7 @@ const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// The maximum number of zones (groups of nodes near each other) whose round-trip time the client measures while it
 /// chooses a node.
 const MEASURED_ZONES_MAX: usize = 16;
-/// Each node responds with a signed list of the site's nodes. If no responding node can be used, the client contacts at
+/// Each node responds with a list of the site's nodes. If no responding node can be used, the client contacts at
 /// most this many nodes from each list.
 const NODES_PROBED_PER_LIST_MAX: usize = 16;
 
@@ -48,17 +47,13 @@ pub(super) struct UsableNode<'a> {
     pub(super) address: SocketAddr,
     pub(super) node: &'a ListedNode,
     pub(super) distance: Duration,
-    /// The signed list of the site's nodes in which `node` was found. `node` has sent this list itself, unless it runs
-    /// a version that is too old to sign lists.
+    /// The list of the site's nodes that `node` has sent.
     pub(super) list: &'a NodeList,
-    /// Whether `address` is a node's former address, which now forwards to a node that has no reachable address of its
-    /// own.
-    pub(super) is_forwarded: bool,
 }
 
 /// Everything that is known at one moment of the search for a node, from which the next step is decided.
 pub(super) struct NodeSearchSnapshot<'a> {
-    pub(super) probes: &'a AddressProbes<VerifiedNodeList>,
+    pub(super) probes: &'a AddressProbes<NodeList>,
     pub(super) state: &'a DiscoveryState,
     pub(super) network: &'a LocalNetwork,
     pub(super) history: &'a NetworkSearchHistory,
@@ -68,94 +63,32 @@ pub(super) struct NodeSearchSnapshot<'a> {
 }
 
 impl<'a> NodeSearchSnapshot<'a> {
-    /// Returns the public key with which the nodes of this machine's site (cluster) now sign, or `None` if none of them
+    /// Returns the public key that the nodes of this machine's site (cluster) now have, or `None` if none of them
     /// has responded. A node can announce a change of key, but the client accepts the new key only if no responding
     /// node still uses the old key. Otherwise a node that moves to another site would take the clients with it.
     pub(super) fn current_site_key(&self) -> Option<SiteKey> {
-        let trusted = self.verified_node_lists().filter(|(_, verified)| verified.is_trusted);
-        trusted.map(|(_, verified)| verified.list.key).min_by_key(|key| *key != self.state.key)
+        self.probes.all.iter().filter_map(|probe| Some(probe.response()?.key)).min_by_key(|key| *key != self.state.key)
     }
 
-    fn verified_node_lists(
-        &self,
-    ) -> impl Iterator<Item = (&'a AddressProbe<VerifiedNodeList>, &'a VerifiedNodeList)> + use<'a> {
-        self.probes.all.iter().filter_map(|probe| Some((probe, probe.response()?)))
-    }
-
-    /// Returns the node lists received in this search that are signed with the current key of this machine's site, each
+    /// Returns the node lists received in this search that name the current key of this machine's site, each
     /// with the request that returned it.
     pub(super) fn node_lists_of_own_site(
         &self,
-    ) -> impl Iterator<Item = (&'a AddressProbe<VerifiedNodeList>, &'a NodeList)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a AddressProbe<NodeList>, &'a NodeList)> + use<'a> {
         let key = self.current_site_key();
-        let lists = self.verified_node_lists().map(|(probe, verified)| (probe, &verified.list));
+        let lists = self.probes.all.iter().filter_map(|probe| Some((probe, probe.response()?)));
         lists.filter(move |(_, list)| Some(list.key) == key)
     }
 
     /// Returns the nodes that the client can choose: those that have responded, belong to this machine's site, and are
     /// not excluded by the caller.
     pub(super) fn usable_nodes(&self) -> Vec<UsableNode<'a>> {
-        let mut nodes = self.nodes_at_confirmed_addresses();
-        // A forwarded port that an earlier search has accepted is usable at once, so that the client does not wait for
-        // the node's unreachable address at every run.
-        let accepted = if self.history.is_last_node_forwarded { self.history.last_node } else { None };
-        let forwarded = self.nodes_at_former_addresses().find(|it| Some(it.address) == accepted);
-        nodes.extend(forwarded.filter(|forwarded| nodes.iter().all(|it| it.node.id != forwarded.node.id)));
-        nodes
-    }
-
-    /// Returns the nodes that have responded at an address that is in a signed list, or that the administrator has
-    /// configured as a forwarded port.
-    fn nodes_at_confirmed_addresses(&self) -> Vec<UsableNode<'a>> {
-        let lists: Vec<_> = self.node_lists_of_own_site().collect();
-        // Any server can relay a validly signed node list, so the responding address must also appear in a signed list.
-        // The exception is an address that the administrator has configured: it may be a forwarded port, which the node
-        // behind it does not know about.
-        let is_confirmed = |probe: &AddressProbe<VerifiedNodeList>| {
-            lists.iter().flat_map(|(_, list)| &list.nodes).any(|node| node.address == probe.address)
-                || probe.names.iter().any(|name| !self.state.listed_seeds.contains(&name.to_string()))
+        let lists = self.node_lists_of_own_site().filter(|(probe, _)| !self.is_node_excluded(probe.address));
+        let usable = |(probe, list): (&AddressProbe<NodeList>, &'a NodeList)| {
+            let distance = self.round_trip_to_probed_node(probe)?;
+            Some(UsableNode { address: probe.address, node: list.signing_node()?, distance, list })
         };
-        let signers = lists.iter().filter(|(probe, _)| is_confirmed(probe));
-        signers.filter_map(|&(probe, list)| self.as_usable_node(probe, list.signing_node()?, list)).collect()
-    }
-
-    /// Returns the nodes that have responded through an address that was configured or was once in a signed list, and
-    /// that have not responded at the address that they list. Either the node has moved behind a forwarded port, such
-    /// as into a container, or another machine has taken the address and relays the request. The client cannot tell
-    /// which.
-    fn nodes_at_former_addresses(&self) -> impl Iterator<Item = UsableNode<'a>> {
-        self.node_lists_of_own_site().filter_map(|(probe, list)| {
-            let mut remembered = self.state.nodes.iter().chain(&self.state.former_nodes).chain(&self.history.last_node);
-            let is_known = !probe.names.is_empty() || remembered.any(|address| *address == probe.address);
-            let node = list.signing_node().filter(|node| is_known && !self.is_node_excluded(node.address))?;
-            let has_responded_directly = self
-                .node_lists_of_own_site()
-                .any(|(probe, list)| probe.address == node.address && list.signer == node.id);
-            if has_responded_directly {
-                return None;
-            }
-            let usable = self.as_usable_node(probe, node, list)?;
-            Some(UsableNode { is_forwarded: true, ..usable })
-        })
-    }
-
-    fn as_usable_node(
-        &self,
-        probe: &AddressProbe<VerifiedNodeList>,
-        node: &'a ListedNode,
-        list: &'a NodeList,
-    ) -> Option<UsableNode<'a>> {
-        let distance = self.round_trip_to_probed_node(probe)?;
-        if self.is_node_excluded(probe.address) {
-            return None;
-        }
-        Some(UsableNode { address: probe.address, node, distance, list, is_forwarded: false })
-    }
-
-    /// Returns the node to use if the search has ended without a usable node. Without this last resort, a client that
-    /// once saw a node at its own address would bypass the cache forever after the node has moved into a container.
-    pub(super) fn node_of_last_resort(&self) -> Option<UsableNode<'a>> {
-        self.nodes_at_former_addresses().min_by_key(|it| it.distance)
+        lists.filter_map(usable).collect()
     }
 
     pub(super) fn next_step(&self) -> NodeSearchStep<'a> {
@@ -172,7 +105,7 @@ impl<'a> NodeSearchSnapshot<'a> {
         }
         let candidates = self.usable_nodes();
         let Some(shortest_distance) = candidates.iter().map(|candidate| candidate.distance).min() else {
-            return self.probe_nodes_from_signed_lists();
+            return self.probe_listed_nodes();
         };
         let near_limit = 2 * shortest_distance + NEAR_NODE_ROUND_TRIP_MARGIN;
         let near_candidates = candidates.iter().filter(|candidate| candidate.distance <= near_limit);
@@ -185,7 +118,7 @@ impl<'a> NodeSearchSnapshot<'a> {
             .unwrap_or_else(|| self.choose_node_in_zone(nearest, &candidates, near_limit))
     }
 
-    fn probe_nodes_from_signed_lists(&self) -> NodeSearchStep<'a> {
+    fn probe_listed_nodes(&self) -> NodeSearchStep<'a> {
         let listed = self
             .node_lists_of_own_site()
             .flat_map(|(_, list)| self.addresses_in_probe_order(list).into_iter().take(NODES_PROBED_PER_LIST_MAX));
@@ -213,7 +146,7 @@ impl<'a> NodeSearchSnapshot<'a> {
         let addresses: Vec<SocketAddr> =
             zones.filter_map(|zone| zone.into_iter().find(has_not_failed)).map(|node| node.address).collect();
         self.probe_new_addresses(addresses.iter().copied()).or_else(|| {
-            let can_be_nearer = |probe: &&AddressProbe<VerifiedNodeList>| {
+            let can_be_nearer = |probe: &&AddressProbe<NodeList>| {
                 self.round_trip_to_probed_node(probe)
                     .is_none_or(|it| self.proximity_sort_key(probe.address, it) < best_sort_key)
             };
@@ -281,7 +214,7 @@ impl<'a> NodeSearchSnapshot<'a> {
         order::client_hash(local, list.client, self.network.boot_id)
     }
 
-    fn round_trip_to_probed_node(&self, probe: &AddressProbe<VerifiedNodeList>) -> Option<Duration> {
+    fn round_trip_to_probed_node(&self, probe: &AddressProbe<NodeList>) -> Option<Duration> {
         probe.connected.map(|(_, connection)| self.history.smoothed_round_trip(probe.address, connection.round_trip))
     }
 
@@ -306,7 +239,7 @@ impl<'a> NodeSearchSnapshot<'a> {
     /// overdue, or if the node is excluded or its round trip is longer than `near_limit`.
     fn wait_if_probe_can_still_win(
         &self,
-        probe: &AddressProbe<VerifiedNodeList>,
+        probe: &AddressProbe<NodeList>,
         near_limit: Duration,
         handshake_grace: Duration,
     ) -> Option<NodeSearchStep<'a>> {

@@ -1,15 +1,11 @@
 //! Finds, authenticates and chooses the node that this machine uses.
 //!
-//! A machine either discovers the nodes of a site (cluster) whose public key it stored at setup (`source.rs`), or has a
-//! fixed list of nodes (`fixed.rs`). For discovery, `search.rs` requests the signed node list from the nodes that
-//! `state.rs` remembers, and `decision.rs` decides what to do after each response. All network access goes through the
+//! A machine trusts the site (cluster) whose public key it stored at setup (`source.rs`), and speaks only TLS to a node
+//! (`tls.rs`). It has either a fixed list of the site's nodes (`fixed.rs`), or discovers them. For discovery, `search.rs`
+//! requests the node list from the nodes that `state.rs` remembers, and `decision.rs` decides what to do after each
+//! response. If no remembered node is usable, the client sends one mDNS query. All network access goes through the
 //! trait in `transport.rs`, so the tests run in virtual time. There is no async runtime, because a package manager
 //! waits for the choice at every run.
-//!
-//! A hook runs this code as `imirror client choose`. The request for `/-/nodes` carries only a nonce, because it
-//! can reach a stranger on another network. If no remembered node is usable, the client sends one
-//! mDNS query. The node signs its list in `node/src/server/lists/signed.rs`, and
-//! `protocol/common/src/node_list.rs` defines the format and verifies the signature.
 
 mod command;
 mod decision;
@@ -20,21 +16,20 @@ mod network;
 mod order;
 mod probes;
 mod search;
-mod single_request;
 mod sockets;
 mod source;
 mod state;
+mod tls;
 mod transport;
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::rand::SystemRandom;
+use imirror_common::site_key::SiteKey;
 
 pub use command::NodeCommand;
 pub use source::NodeSettingsSource;
+pub(crate) use tls::NodeTls;
 pub(crate) use transport::parse_node_address;
 
 use sockets::SocketTransport;
@@ -69,7 +64,9 @@ pub enum DownloadRoute {
 #[derive(Debug, Clone)]
 pub struct NodeChoice {
     pub route: DownloadRoute,
-    /// Whether the chosen node's signed list shows that this machine may use none of that node's logins.
+    /// The site key that the chosen node has.
+    pub key: Option<SiteKey>,
+    /// Whether the chosen node's list shows that this machine may use none of that node's logins.
     pub lacks_logins: bool,
     /// Lines of text for the user: why a node is used or the cache is bypassed, and then the result for each address
     /// that was contacted.
@@ -87,10 +84,11 @@ impl NodeChoice {
 }
 
 /// Chooses the node that this machine should download through, or decides to bypass the cache. Blocks for a few
-/// milliseconds on a LAN, and for less than two seconds in any case.
+/// milliseconds on a LAN, and for less than two seconds unless a very distant server responds.
 pub fn choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> NodeChoice {
     try_choose_node(source, query).unwrap_or_else(|error| NodeChoice {
         route: DownloadRoute::NoNode,
+        key: None,
         lacks_logins: false,
         explanation: vec![format!("Downloads bypass the cache: {error:#}")],
     })
@@ -98,8 +96,8 @@ pub fn choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> NodeChoice
 
 fn try_choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> anyhow::Result<NodeChoice> {
     match source.read()? {
-        NodeSettings::Fixed(nodes) => {
-            Ok(fixed::choose_first_responding_node(&mut SocketTransport::new(), &nodes, &query.except))
+        NodeSettings::Unauthenticated(nodes) => {
+            Ok(fixed::choose_first_responding_node(&mut SocketTransport::new(None)?, &nodes, &query.except))
         }
         NodeSettings::Site(pinned_site, state_directories) => {
             choose_node_of_pinned_site(&pinned_site, &state_directories, query)
@@ -114,23 +112,22 @@ fn choose_node_of_pinned_site(
 ) -> anyhow::Result<NodeChoice> {
     let saved_state = state_directories.load(pinned_site.key);
     let mut state = saved_state.clone();
-    let (choice, recorded_machine) =
-        search::find_best_node(&mut SocketTransport::new(), pinned_site, &mut state, query, new_nonce()?, unix_time());
+    let mut transport = SocketTransport::new(Some(state.key))?;
+    let (choice, recorded_machine) = if pinned_site.is_fixed {
+        (fixed::choose_first_responding_node(&mut transport, &pinned_site.seeds, &query.except), None)
+    } else {
+        search::find_best_node(&mut transport, pinned_site, &mut state, query, unix_time())
+    };
+    state.key = choice.key.unwrap_or(state.key);
     if state != saved_state {
         state_directories.save(&state, state.key != saved_state.key);
     }
     if let Some(recorded) = recorded_machine
         && let Some(token) = machine::derive_machine_token(Path::new("/"), pinned_site.key)
     {
-        recorded.correct(&mut SocketTransport::new(), &token);
+        recorded.correct(&mut SocketTransport::new(Some(state.key))?, &token, machine::ANNOUNCEMENT_TIMEOUT);
     }
     Ok(choice)
-}
-
-fn new_nonce() -> anyhow::Result<String> {
-    let bytes = ring::rand::generate::<[u8; 16]>(&SystemRandom::new())
-        .map_err(|_| anyhow::anyhow!("cannot get random numbers from the operating system"))?;
-    Ok(URL_SAFE_NO_PAD.encode(bytes.expose()))
 }
 
 #[expect(clippy::disallowed_methods, reason = "the decisions receive the time as an argument")]
@@ -139,4 +136,4 @@ fn unix_time() -> u64 {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

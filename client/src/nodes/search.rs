@@ -4,15 +4,17 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::bail;
-use imirror_common::node_list::{NodeListRequest, VerifiedNodeList};
+use anyhow::{Context, bail};
+use imirror_common::node_list::{NODE_LIST_PATH, NodeList};
 use imirror_common::site_key::SiteKey;
 
 use super::decision::{NodeSearchSnapshot, NodeSearchStep, UsableNode};
+use super::fixed::find_first_responding;
 use super::machine::RecordedMachine;
 use super::probes::{AddressProbes, format_milliseconds};
 use super::source::PinnedSite;
 use super::state::{DiscoveryState, NetworkSearchHistory};
+use super::tls::OTHER_KEY_MESSAGE;
 use super::transport::{HostPort, Response, Transport};
 use super::{DownloadRoute, NODE_SEARCH_TIMEOUT, NodeChoice, NodeQuery};
 
@@ -39,17 +41,15 @@ const SITE_KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Chooses a node of the site in `pinned_site`, and records the nodes and round-trip times that it has seen in `state`.
 /// `unix_time` is used only to shorten the timeout after a recent failed search, so a wrong clock does no harm.
-/// Also returns the chosen node's record of this machine, if that node is verified.
+/// Also returns the chosen node's record of this machine.
 pub(super) fn find_best_node(
     transport: &mut impl Transport,
     pinned_site: &PinnedSite,
     state: &mut DiscoveryState,
     query: &NodeQuery,
-    nonce: String,
     unix_time: u64,
 ) -> (NodeChoice, Option<RecordedMachine>) {
-    let request = NodeListRequest { nonce, key: Some(state.key) };
-    let mut probes = AddressProbes::new(Some(request.path_and_query()));
+    let mut probes = AddressProbes::new(Some(NODE_LIST_PATH.to_owned()));
     let last_node = state.history_of_network(&transport.network().id()).last_node;
     for address in last_node.iter().chain(state.nodes.iter().take(INITIALLY_PROBED_NODES_MAX)) {
         probes.start(transport, *address);
@@ -94,36 +94,33 @@ pub(super) fn find_best_node(
             }
             (NodeSearchStep::NoUsableNode, Some(end)) if !snapshot.has_timed_out && now < end => end,
             (step, _) => {
-                let chosen = if let NodeSearchStep::Use(candidate) = step {
-                    Some(candidate)
-                } else {
-                    snapshot.node_of_last_resort()
-                };
+                let chosen = if let NodeSearchStep::Use(candidate) = step { Some(candidate) } else { None };
                 let choice = decide_and_explain_route(transport, &snapshot, chosen, query);
-                let recorded_machine = chosen
-                    .filter(|it| !it.is_forwarded && it.list.signer == it.node.id)
-                    .and_then(|it| Some(RecordedMachine { node: it.address, id: it.list.machine.clone()? }));
+                let recorded_machine =
+                    chosen.and_then(|it| Some(RecordedMachine { node: it.address, id: it.list.machine.clone()? }));
                 *state = state_after_search(&snapshot, chosen, unix_time);
                 return (choice, recorded_machine);
             }
         };
-        probes.wait(transport, until.min(deadline), |response| parse_node_list_response(&request, response));
+        probes.wait(transport, until.min(deadline), parse_node_list_response);
     }
 }
 
 /// Returns how long after its start the search for a node gives up. The time is shorter if a recent search on this
 /// network found no node.
 fn search_deadline(snapshot: &NodeSearchSnapshot<'_>, unix_time: u64) -> Duration {
+    // After the TCP handshake, TLS and the request each take a round trip.
+    let connected = snapshot.probes.all.iter().filter_map(|probe| probe.connected.filter(|_| probe.outcome.is_none()));
+    let longest_round_trip = connected.clone().map(|(_, it)| it.round_trip).max().unwrap_or_default();
+    let full_timeout = (4 * longest_round_trip).clamp(NODE_SEARCH_TIMEOUT, 2 * NODE_SEARCH_TIMEOUT);
     if snapshot.current_site_key().is_some() || !was_site_unreachable_recently(snapshot.history, unix_time) {
-        return NODE_SEARCH_TIMEOUT;
+        return full_timeout;
     }
     // A recent search found no node, so the timeout is short. Count it from the latest TCP handshake. Otherwise a busy
     // client, or a client whose node is far away, would time out in every search and never return to the full timeout.
-    let pending = snapshot.probes.all.iter().filter(|probe| probe.outcome.is_none());
-    let latest_handshake = pending.filter_map(|probe| probe.connected).map(|(since, it)| since + it.round_trip).max();
+    let latest_response = connected.map(|(since, it)| since + 2 * it.round_trip).max();
     let expected_handshake = snapshot.history.shortest_round_trip();
-    (latest_handshake.max(expected_handshake).unwrap_or_default() + SEARCH_TIMEOUT_AFTER_FAILURE)
-        .min(NODE_SEARCH_TIMEOUT)
+    (latest_response.max(expected_handshake).unwrap_or_default() + SEARCH_TIMEOUT_AFTER_FAILURE).min(full_timeout)
 }
 
 fn was_site_unreachable_recently(history: &NetworkSearchHistory, unix_time: u64) -> bool {
@@ -134,7 +131,7 @@ fn was_site_unreachable_recently(history: &NetworkSearchHistory, unix_time: u64)
 /// responses can arrive.
 fn start_fallback_discovery(
     transport: &mut impl Transport,
-    probes: &mut AddressProbes<VerifiedNodeList>,
+    probes: &mut AddressProbes<NodeList>,
     pinned_site: &PinnedSite,
     state: &DiscoveryState,
 ) -> Duration {
@@ -152,10 +149,9 @@ fn start_fallback_discovery(
     transport.now() + MDNS_RESPONSE_TIMEOUT
 }
 
-fn parse_node_list_response(request: &NodeListRequest, response: Response) -> Result<VerifiedNodeList, String> {
+pub(super) fn parse_node_list_response(response: Response) -> Result<NodeList, String> {
     match response.status {
-        200 => request.verify_response(&response.body).map_err(|error| error.to_string()),
-        404 => Err("does not serve a signed node list".to_owned()),
+        200 => NodeList::parse(&response.body).map_err(|error| error.to_string()),
         403 => Err("denied access; `sudo imirror doctor` on that node names the setting to change".to_owned()),
         status => Err(format!("responded with status {status}")),
     }
@@ -191,12 +187,8 @@ fn decide_and_explain_route(
         }
     };
     let key = snapshot.current_site_key();
-    let describe = |verified: &VerifiedNodeList| match verified.list.signing_node() {
-        _ if !verified.is_trusted && verified.list.key == snapshot.state.pinned_key => {
-            "has the site key from before a token change. To trust that key again, undo the setup and repeat it"
-                .to_owned()
-        }
-        _ if Some(verified.list.key) != key => "belongs to another site".to_owned(),
+    let describe = |list: &NodeList| match list.signing_node() {
+        _ if Some(list.key) != key => "has moved to another site, or has got a new token before the others".to_owned(),
         Some(node) => {
             format!("{}, zone {}, weight {}", node.name.escape_debug(), node.zone.escape_debug(), node.weight)
         }
@@ -205,7 +197,7 @@ fn decide_and_explain_route(
     let has_chosen_node = matches!(route, DownloadRoute::Node(_));
     let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(has_chosen_node, describe));
     let lacks_logins = chosen.is_some_and(|it| !it.list.logins);
-    NodeChoice { route, lacks_logins, explanation: [reason].into_iter().chain(details).collect() }
+    NodeChoice { route, key, lacks_logins, explanation: [reason].into_iter().chain(details).collect() }
 }
 
 /// Measures whether the upstream `server` is much nearer than a node at `distance`. The server is not contacted if the
@@ -248,11 +240,6 @@ fn state_after_search(
         None if was_site_unreachable_recently(&history, unix_time) || !snapshot.has_timed_out => {}
         None => history.unreachable_since = Some(unix_time),
     }
-    for (probe, list) in snapshot.node_lists_of_own_site() {
-        if list.signing_node().is_some_and(|node| node.address == probe.address) {
-            state.listed_seeds.extend(probe.names.iter().map(ToString::to_string));
-        }
-    }
     // A distant node has usually not responded yet, but its TCP handshake already gives a round-trip time to record.
     let candidates = snapshot.usable_nodes();
     let is_usable = |address: SocketAddr| candidates.iter().any(|it| it.address == address);
@@ -265,60 +252,30 @@ fn state_after_search(
     }
     if let Some(chosen) = chosen {
         history.last_node = Some(chosen.address);
-        history.is_last_node_forwarded = chosen.is_forwarded;
     }
     state.record_network_history(history);
     state
 }
 
-/// Returns the settings that make this machine trust one site (cluster): the site with the public key `key`, or else
-/// the site of the first responding node in `seeds`.
+/// Returns the key to pin: `key`, which `transport` must verify, or else that of the first responding node in `seeds`.
 ///
 /// If `key` is given, no node has to respond, so that a disk image can be prepared outside the site's network.
-pub(super) fn pin_site_key(
+pub(super) fn find_site_key(
     transport: &mut impl Transport,
     key: Option<SiteKey>,
-    seeds: Vec<HostPort>,
-    nonce: String,
-) -> anyhow::Result<PinnedSite> {
-    let request = NodeListRequest { nonce, key };
-    let mut probes = AddressProbes::new(Some(request.path_and_query()));
-    for seed in &seeds {
-        probes.start_for_host(transport, seed);
+    seeds: &[HostPort],
+) -> anyhow::Result<SiteKey> {
+    let mut probes = AddressProbes::new(Some(NODE_LIST_PATH.to_owned()));
+    let timeout = if key.is_some() { NODE_SEARCH_TIMEOUT } else { SITE_KEY_REQUEST_TIMEOUT };
+    if let Some((_, list)) = find_first_responding(transport, &mut probes, seeds, &[], timeout) {
+        return Ok(key.unwrap_or(list.key));
     }
-    let key_from_seed = |probes: &AddressProbes<VerifiedNodeList>, seed: &HostPort| {
-        let mut lists = probes.probes_for_host(seed).filter_map(|probe| probe.response());
-        let verified = lists.find(|verified| key.is_none() || verified.is_trusted)?;
-        Some(key.unwrap_or(verified.list.key))
-    };
-    let deadline = if key.is_some() { NODE_SEARCH_TIMEOUT } else { SITE_KEY_REQUEST_TIMEOUT };
-    let found = loop {
-        let can_respond = |seed: &HostPort| probes.now < deadline && probes.is_awaiting_host(seed);
-        match seeds
-            .iter()
-            .map(|seed| (seed, key_from_seed(&probes, seed)))
-            .find(|(seed, key)| key.is_some() || can_respond(seed))
-        {
-            Some((_, None)) => {
-                probes.wait(transport, deadline, |response| parse_node_list_response(&request, response))
-            }
-            found => break found.and_then(|(_, key)| key),
-        }
-    };
-    let responder = probes.all.iter().find(|probe| probe.response().is_some()).map(|probe| probe.address);
-    let key = if responder.is_none() { found.or(key) } else { found };
-    match (key, responder) {
-        (Some(key), _) => Ok(PinnedSite { key, seeds }),
-        (None, Some(address)) => {
-            bail!("the node at {address} belongs to a site with another key. Compare the key with `imirror site show`")
-        }
-        (None, None) => {
-            let details: String = probes
-                .all
-                .iter()
-                .map(|probe| format!("\n{}", probe.describe_outcome(false, |_| String::new())))
-                .collect();
-            bail!("no node responds with a signed node list{details}")
-        }
+    if let Some(probe) = probes.all.iter().find(|probe| probe.outcome == Some(Err(OTHER_KEY_MESSAGE.to_owned()))) {
+        let address = probe.address;
+        bail!("the node at {address} belongs to a site with another key. Compare the key with `imirror site show`")
     }
+    key.with_context(|| {
+        let details = probes.all.iter().map(|probe| format!("\n{}", probe.describe_outcome(false, |_| String::new())));
+        format!("no node responds with its site key{}", String::from_iter(details))
+    })
 }

@@ -8,11 +8,14 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use imirror_common::node_list::{self, CLIENT_USER_AGENT_PREFIX};
+use imirror_common::site_key::SiteKey;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustls::ClientConnection;
 use socket2::{Domain, Socket, Type};
 
 use super::mdns;
 use super::network::LocalNetwork;
+use super::tls::{NodeTls, describe_error};
 use super::transport::{ConnectionInfo, HostPort, NetworkEvent, Response, Transport};
 
 /// The maximum size of a node's response, including its headers.
@@ -21,6 +24,7 @@ const NODE_RESPONSE_BYTES_MAX: usize = node_list::SIGNED_LIST_BYTES_MAX + 4096;
 const ADDRESSES_PER_HOST_MAX: usize = 4;
 
 pub(super) struct SocketTransport {
+    tls: NodeTls,
     started: Instant,
     network: Option<LocalNetwork>,
     operations: Vec<PendingSocketIo>,
@@ -41,27 +45,42 @@ enum PendingSocketIo {
     Connecting {
         address: SocketAddr,
         stream: TcpStream,
-        request: Option<String>,
+        session: Option<Box<ClientConnection>>,
         started: Duration,
     },
     Reading {
         address: SocketAddr,
         stream: TcpStream,
+        session: Box<ClientConnection>,
         received: Vec<u8>,
     },
     Multicast(UdpSocket),
 }
 
 impl SocketTransport {
+    /// Returns a transport whose requests go only to nodes that prove `key`. See [`NodeTls::new`].
     #[expect(clippy::disallowed_methods, reason = "the tests replace the whole transport, including its clock")]
-    pub(super) fn new() -> Self {
-        Self {
+    pub(super) fn new(key: Option<SiteKey>) -> io::Result<Self> {
+        Ok(Self {
+            tls: NodeTls::new(key)?,
             started: Instant::now(),
             network: None,
             operations: Vec::new(),
             events: Vec::new(),
             repeat_query_at: None,
-        }
+        })
+    }
+
+    /// Returns a TLS session that sends a request for `target` after its handshake.
+    fn start_request(&self, address: SocketAddr, target: &str) -> io::Result<Box<ClientConnection>> {
+        let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", imirror_common::build::version_with_commit());
+        let host_name = super::machine::host_name_header(target).unwrap_or_default();
+        // With HTTP/1.0, the response is not chunked and ends with the connection.
+        let request =
+            format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {user_agent}\r\n{host_name}\r\n");
+        let mut session = self.tls.start_session()?;
+        session.writer().write_all(request.as_bytes())?;
+        Ok(Box::new(session))
     }
 
     fn send_mdns_query(&mut self) {
@@ -97,15 +116,12 @@ impl Transport for SocketTransport {
     }
 
     fn connect(&mut self, address: SocketAddr, target: Option<&str>) {
-        // With HTTP/1.0, the response is not chunked and ends with the connection.
-        let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", imirror_common::build::version_with_commit());
-        let request = target.map(|target| {
-            let host_name = super::machine::host_name_header(target).unwrap_or_default();
-            format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {user_agent}\r\n{host_name}\r\n")
-        });
+        let session = target.map(|target| self.start_request(address, target)).transpose();
         let started = self.now();
-        match start_connection(address) {
-            Ok(stream) => self.operations.push(PendingSocketIo::Connecting { address, stream, request, started }),
+        match session.and_then(|session| Ok((start_connection(address)?, session))) {
+            Ok((stream, session)) => {
+                self.operations.push(PendingSocketIo::Connecting { address, stream, session, started });
+            }
             Err(error) => self.events.push(NetworkEvent::Finished(address, Err(error.kind().to_string()))),
         }
     }
@@ -157,21 +173,26 @@ impl PendingSocketIo {
             Self::Lookup { name, thread, .. } => {
                 events.push(NetworkEvent::Resolved(name, thread.join().unwrap_or_default()))
             }
-            Self::Connecting { address, stream, request, started } => match send_request(&stream, request.as_deref()) {
-                Ok(()) => {
+            Self::Connecting { address, stream, session, started } => match stream.take_error() {
+                Ok(None) => {
                     events.extend(connected_event(address, &stream, Some(now.saturating_sub(started))));
-                    return request.map(|_| Self::Reading { address, stream, received: Vec::new() });
+                    let reading = Self::Reading { address, stream, session: session?, received: Vec::new() };
+                    return reading.handle_readiness(now, events);
                 }
-                Err(error) => events.push(NetworkEvent::Finished(address, Err(error.kind().to_string()))),
+                Ok(Some(error)) | Err(error) => {
+                    events.push(NetworkEvent::Finished(address, Err(describe_error(&error))))
+                }
             },
-            Self::Reading { address, stream, mut received } => {
+            Self::Reading { address, mut stream, mut session, mut received } => {
                 let remaining_bytes = NODE_RESPONSE_BYTES_MAX + 1 - received.len();
-                let response = match (&stream).take(remaining_bytes as u64).read_to_end(&mut received) {
+                // A read also sends the handshake and the request, which fit into the socket's buffer.
+                let encrypted = rustls::Stream::new(&mut *session, &mut stream);
+                let response = match encrypted.take(remaining_bytes as u64).read_to_end(&mut received) {
                     Ok(_) => parse_response(&received),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                        return Some(Self::Reading { address, stream, received });
+                        return Some(Self::Reading { address, stream, session, received });
                     }
-                    Err(error) => Err(error.kind().to_string()),
+                    Err(error) => Err(describe_error(&error)),
                 };
                 events.extend(connected_event(address, &stream, None));
                 events.push(NetworkEvent::Finished(address, response));
@@ -197,18 +218,10 @@ fn start_dns_lookup(name: &HostPort) -> io::Result<PendingSocketIo> {
 
 fn start_connection(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    socket.set_tcp_nodelay(true)?;
     match socket.connect(&address.into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
         _ => Ok(socket.into()),
-    }
-}
-
-/// Checks that the connection is established, and sends `request`. The write cannot block, because the request fits
-/// into an empty socket buffer.
-fn send_request(mut stream: &TcpStream, request: Option<&str>) -> io::Result<()> {
-    match stream.take_error()? {
-        Some(error) => Err(error),
-        None => stream.write_all(request.unwrap_or_default().as_bytes()),
     }
 }
 

@@ -1,5 +1,4 @@
-//! Reads the settings that say which nodes this machine may use: either any node that proves that it has the site's
-//! key, or a fixed list of addresses.
+//! Reads the settings that say which nodes this machine may use.
 
 use std::fmt;
 use std::fs::File;
@@ -22,16 +21,15 @@ const SETTINGS_FILE_BYTES_MAX: u64 = 256 * 1024;
 pub enum NodeSettingsSource {
     /// Read the settings files that the setup script has installed, and use the machine's state file.
     Installed,
-    /// Read the settings file `site` from this directory, or the file `nodes` if `site` is missing. The state file is
-    /// kept in the same directory.
+    /// Read the settings file `site` from this directory, and keep the state file there.
     Directory(PathBuf),
-    /// Use this fixed list of nodes, given as `HOST:PORT` in order of preference.
-    Fixed(Vec<String>),
+    /// Use the first of these nodes that responds, whatever its key. The user has given them as `HOST:PORT`.
+    Unauthenticated(Vec<String>),
 }
 
 pub(super) enum NodeSettings {
     Site(PinnedSite, StateDirectories),
-    Fixed(Vec<HostPort>),
+    Unauthenticated(Vec<HostPort>),
 }
 
 /// The content of the settings file `site`: the public key of the site (cluster) that this machine trusts, and some of
@@ -41,6 +39,8 @@ pub(super) struct PinnedSite {
     pub(super) key: SiteKey,
     /// The nodes that the administrator has configured, from which the client requests the site's full node list.
     pub(super) seeds: Vec<HostPort>,
+    /// Whether the client uses only the first of `seeds` that responds.
+    pub(super) is_fixed: bool,
 }
 
 impl NodeSettingsSource {
@@ -48,26 +48,14 @@ impl NodeSettingsSource {
         let (directory, state) = match self {
             Self::Installed => (Path::new(INSTALL_DIRECTORY), StateDirectories::default_locations()),
             Self::Directory(directory) => (directory.as_path(), StateDirectories::in_directory(directory)),
-            Self::Fixed(nodes) => return Ok(parse_fixed_node_list(&nodes.join(" "))),
+            Self::Unauthenticated(nodes) => {
+                return Ok(NodeSettings::Unauthenticated(nodes.iter().filter_map(|node| node.parse().ok()).collect()));
+            }
         };
         let site = directory.join("site");
-        let nodes = directory.join("nodes");
-        match read_file_with_size_limit(&site) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(parse_fixed_node_list(
-                &read_file_with_size_limit(&nodes).with_context(|| format!("cannot read {}", nodes.display()))?,
-            )),
-            // If the settings file `site`, which has the trusted public key, is damaged, fail instead of using the list
-            // in `nodes`. The nodes in that list are not authenticated.
-            text => {
-                let pinned_site = text.map_err(anyhow::Error::from).and_then(|text| text.parse());
-                Ok(NodeSettings::Site(pinned_site.with_context(|| format!("cannot read {}", site.display()))?, state))
-            }
-        }
+        let pinned_site = read_file_with_size_limit(&site).map_err(anyhow::Error::from).and_then(|text| text.parse());
+        Ok(NodeSettings::Site(pinned_site.with_context(|| format!("cannot read {}", site.display()))?, state))
     }
-}
-
-fn parse_fixed_node_list(text: &str) -> NodeSettings {
-    NodeSettings::Fixed(text.split_whitespace().filter_map(|node| node.parse().ok()).collect())
 }
 
 pub(super) fn read_file_with_size_limit(path: &Path) -> io::Result<String> {
@@ -84,18 +72,21 @@ impl FromStr for PinnedSite {
     fn from_str(text: &str) -> anyhow::Result<Self> {
         let mut key = None;
         let mut seeds = Vec::new();
+        let mut is_fixed = false;
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.split('#').next().unwrap_or_default().trim();
             let line_context = || format!("line {number}");
             match line.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
                 Some(("key", value)) => key = Some(value.parse().with_context(line_context)?),
                 Some(("node", value)) => seeds.push(value.parse().with_context(line_context)?),
+                Some(("fixed", value)) => is_fixed = value.parse().with_context(line_context)?,
                 None if !line.is_empty() => bail!("line {number}: expected NAME = VALUE"),
                 // Ignore unknown settings, because later versions may add some.
                 _ => {}
             }
         }
-        Ok(Self { key: key.context("the line `key = SITE_KEY` is missing. Run the setup command again")?, seeds })
+        let key = key.context("the line `key = SITE_KEY` is missing. Run the setup command again")?;
+        Ok(Self { key, seeds, is_fixed })
     }
 }
 
@@ -103,6 +94,9 @@ impl fmt::Display for PinnedSite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "# Written by imirror. This machine uses the nodes of the site that has this key.")?;
         writeln!(f, "key = {}", self.key)?;
+        if self.is_fixed {
+            writeln!(f, "fixed = true")?;
+        }
         self.seeds.iter().try_for_each(|seed| writeln!(f, "node = {seed}"))
     }
 }

@@ -1,7 +1,7 @@
 //! The state file, in which this machine remembers the nodes of its site between runs. A missing, damaged or read-only
 //! state file only slows the search down, as long as a node is reachable at a configured address or by mDNS.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ pub(super) struct DiscoveryState {
     /// The site key from the settings file `site`. The saved state is discarded if the machine is later set up with
     /// another site key.
     pub(super) pinned_key: SiteKey,
-    /// The public key with which the site's nodes now sign. It differs from `pinned_key` after the administrator has
+    /// The public key that the site's nodes now have. It differs from `pinned_key` after the administrator has
     /// changed the site's secret token, from which the key is derived.
     pub(super) key: SiteKey,
     /// The node addresses from the most recent node list that a node has sent, in the order in which the client
@@ -37,10 +37,6 @@ pub(super) struct DiscoveryState {
     /// Nodes that have disappeared from the signed node list, most recent first. They are remembered because they may
     /// only have been down or unreachable for a while.
     pub(super) former_nodes: Vec<SocketAddr>,
-    /// The configured node addresses (`node =` in the settings file `site`) that a node has at some time reported as
-    /// its own address. If such an address is no longer in the signed node list, another machine may have taken it
-    /// over, so the client uses the address only as a last resort.
-    pub(super) listed_seeds: BTreeSet<String>,
     /// The networks that this machine has been on, most recent first.
     networks: Vec<NetworkSearchHistory>,
 }
@@ -51,9 +47,6 @@ pub(super) struct NetworkSearchHistory {
     id: String,
     /// The node that was chosen most recently on this network.
     pub(super) last_node: Option<SocketAddr>,
-    /// Whether `last_node` is a forwarded port: a node responded there that could not be reached at its listed address.
-    #[serde(default)]
-    pub(super) is_last_node_forwarded: bool,
     /// The Unix time at which a search on this network last waited for the full timeout without finding a node. `None`
     /// if a node has responded since then.
     pub(super) unreachable_since: Option<u64>,
@@ -63,8 +56,8 @@ pub(super) struct NetworkSearchHistory {
 
 impl DiscoveryState {
     pub(super) fn new(key: SiteKey) -> Self {
-        let (nodes, former_nodes, listed_seeds, networks) = Default::default();
-        Self { pinned_key: key, key, nodes, former_nodes, listed_seeds, networks }
+        let (nodes, former_nodes, networks) = Default::default();
+        Self { pinned_key: key, key, nodes, former_nodes, networks }
     }
 
     pub(super) fn history_of_network(&self, id: &str) -> NetworkSearchHistory {

@@ -20,7 +20,7 @@ pub(super) trait Transport {
     fn network(&mut self) -> &LocalNetwork;
     /// Resolves a host name. Results in one [`NetworkEvent::Resolved`].
     fn resolve(&mut self, name: &HostPort);
-    /// Connects to `address`, and requests `target` if there is one. Results in [`NetworkEvent::Connected`] if the
+    /// Connects to `address`, and requests `target` over TLS if there is one. Results in [`NetworkEvent::Connected`] if the
     /// connection is established, and in [`NetworkEvent::Finished`] when the request has ended or the connection has
     /// failed.
     fn connect(&mut self, address: SocketAddr, target: Option<&str>);
@@ -116,7 +116,12 @@ impl fmt::Display for HostPort {
 
 /// Accepts the same addresses as the setup script, including the URL that a node prints.
 pub(crate) fn parse_node_address(text: &str) -> Result<String, InvalidHostPort> {
-    Ok(text.trim_start_matches("http://").trim_end_matches('/').parse::<HostPort>()?.to_string())
+    Ok(text
+        .trim_start_matches("http://")
+        .trim_start_matches("https://")
+        .trim_end_matches('/')
+        .parse::<HostPort>()?
+        .to_string())
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The ways to start the local proxy: as `imirror client proxy`, or temporarily on a thread, to test a new setup
 //! or to serve `imirror client exec`.
 
+use std::error::Error;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -9,14 +10,16 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
+use http::header::HOST;
 use http::{HeaderMap, Method};
+use http_body_util::{BodyExt, Limited};
 use imirror_common::url::Url;
 use listenfd::ListenFd;
 use tokio::sync::oneshot;
 
 use super::adapters::ListenerRole;
-use super::failure::Failure;
-use super::http_client::ProxyVariables;
+use super::http_client::{ProxyVariables, start_http_connection};
+use super::response::full_body;
 use super::{Proxy, Settings, server};
 use crate::nodes::{NodeSettingsSource, parse_node_address};
 
@@ -195,7 +198,7 @@ impl Drop for TemporaryProxy {
 }
 
 /// Requests `url` and reads a response of at most 4 MiB. An HTTPS request uses this machine's proxies and trust store,
-/// and follows redirects. A plain HTTP request, which is meant for a node or the local proxy, does neither.
+/// and follows redirects. A plain HTTP request, which is meant for the local proxy, does neither.
 ///
 /// # Errors
 /// Fails if no complete response arrives within `timeout`. A response with an error status is returned as it is.
@@ -203,15 +206,26 @@ pub fn fetch_url_blocking(url: &str, headers: HeaderMap, timeout: Duration) -> a
     let url = Url::parse(url)?;
     let proxy = Proxy::new(Settings::for_this_machine(Vec::new(), None));
     let fetch = async {
-        let response = if url.is_https() {
-            proxy.http.fetch_following_redirects(Method::GET, &url, headers).await?
-        } else {
-            proxy.http.get_from_lan(&url, headers).await?
-        };
+        if !url.is_https() {
+            return get_from_local_proxy(&url, headers).await.map_err(|error| anyhow!(error));
+        }
+        let response = proxy.http.fetch_following_redirects(Method::GET, &url, headers).await?;
         let mut buffered = http::Response::new(response.body.read_to_end(FETCHED_BODY_BYTES_MAX, &proxy.memory).await?);
         (*buffered.status_mut(), *buffered.headers_mut()) = (response.status, response.headers);
-        Ok::<_, Failure>(buffered)
+        Ok(buffered)
     };
     let result = block_on(async { tokio::time::timeout(timeout, fetch).await })?;
-    Ok(result.map_err(|_| anyhow!("{} did not respond in time", url.authority()))??)
+    result.map_err(|_| anyhow!("{} did not respond in time", url.authority()))?
+}
+
+async fn get_from_local_proxy(
+    url: &Url,
+    headers: HeaderMap,
+) -> Result<http::Response<Bytes>, Box<dyn Error + Send + Sync>> {
+    let mut request = http::Request::get(url.path_and_query()).body(full_body(Bytes::new()))?;
+    *request.headers_mut() = headers;
+    request.headers_mut().insert(HOST, url.authority().try_into()?);
+    let mut sender = start_http_connection(tokio::net::TcpStream::connect(url.authority()).await?).await?;
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    Ok(http::Response::from_parts(head, Limited::new(body, FETCHED_BODY_BYTES_MAX).collect().await?.to_bytes()))
 }

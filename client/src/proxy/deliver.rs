@@ -249,7 +249,7 @@ pub(super) async fn request_from_selected_node(
     timeout: Duration,
 ) -> Result<UpstreamResponse, Failure> {
     let url = node.url_for_path(path)?;
-    let request = proxy.http.get_from_lan(&url, headers);
+    let request = proxy.http.get_from_node(&url, headers);
     let response = with_timeout(timeout, FailureKind::NoResponse, &url, request).await;
     response.inspect_err(|failure| node.report_failure(&failure.kind))
 }

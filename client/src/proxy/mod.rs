@@ -100,7 +100,11 @@ impl Settings {
     /// Returns this machine's settings. If `nodes` is empty, the nodes that the setup script has configured are used.
     fn for_this_machine(nodes: Vec<String>, cache_dir: Option<PathBuf>) -> Self {
         Self {
-            nodes: if nodes.is_empty() { NodeSettingsSource::Installed } else { NodeSettingsSource::Fixed(nodes) },
+            nodes: if nodes.is_empty() {
+                NodeSettingsSource::Installed
+            } else {
+                NodeSettingsSource::Unauthenticated(nodes)
+            },
             exclusions: Exclusions::parse(
                 &std::fs::read_to_string(format!("{INSTALL_DIRECTORY}/exclusions")).unwrap_or_default(),
             ),
@@ -170,7 +174,7 @@ impl Proxy {
 
 /// Runs `task` until it ends or the proxy stops.
 #[expect(clippy::disallowed_methods, reason = "the proxy owns its runtime, and its tasks end with it")]
-fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task);
 }
 

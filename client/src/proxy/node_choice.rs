@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_common::site_key::SiteKey;
 use imirror_common::url::Url;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -17,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use super::deadline::DEADLINE;
 use super::failure::{Failure, FailureKind};
 use super::spawn;
-use crate::nodes::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node};
+use crate::nodes::{DownloadRoute, NodeChoice, NodeQuery, NodeSettingsSource, choose_node};
 
 /// The local proxy remembers which node it has chosen. When that choice is this old, the proxy searches for the best
 /// node again in the background. It keeps using the old choice until `NODE_CHOICE_EXPIRY_AGE`.
@@ -44,6 +45,8 @@ pub(super) struct NodeSelector {
     source: NodeSettingsSource,
     state: Mutex<NodeSelectorState>,
     search_ended: Notify,
+    /// The key that the last search has found.
+    site_key: Mutex<Option<SiteKey>>,
 }
 
 /// The node that was selected for one request. The request's success or failure is reported through this value, so that
@@ -56,7 +59,12 @@ pub(super) struct SelectedNode {
 
 impl NodeSelector {
     pub(super) fn new(source: NodeSettingsSource) -> Arc<Self> {
-        Arc::new(Self { source, state: Mutex::default(), search_ended: Notify::new() })
+        Arc::new(Self { source, state: Mutex::default(), search_ended: Notify::new(), site_key: Mutex::default() })
+    }
+
+    /// Returns the key that a selected node must prove.
+    pub(super) fn site_key(&self) -> Option<SiteKey> {
+        *self.site_key.lock()
     }
 
     /// Returns the node for a download from `origin`, or the reason why the download bypasses the cache.
@@ -86,6 +94,9 @@ impl NodeSelector {
         let source = self.source.clone();
         let server = query.server.clone();
         let choice = tokio::task::spawn_blocking(move || choose_node(&source, &query)).await;
+        if let Ok(NodeChoice { key: Some(key), .. }) = choice {
+            *self.site_key.lock() = Some(key);
+        }
         let (route, explanation) = choice.map_or((DownloadRoute::NoNode, Vec::new()), |it| (it.route, it.explanation));
         if self.state.lock().record_search_result(server, route, Instant::now()) {
             tracing::info!("{}", explanation.join(" "));
@@ -100,7 +111,7 @@ impl SelectedNode {
         &self.address
     }
 
-    /// Returns the URL of `path`, which can have a query string, on the node.
+    /// Returns the URL of `path`, which can have a query string, on the node. The connector adds TLS.
     pub(super) fn url_for_path(&self, path: &str) -> Result<Url, Failure> {
         Url::from_parts(false, &self.address, path).map_err(|error| Failure::declined(&error.to_string()))
     }

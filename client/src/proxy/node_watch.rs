@@ -69,7 +69,7 @@ impl NodeWatch {
         let proxy = self.proxy.clone();
         let url = self.node.url_for_path(path)?;
         let headers = self.headers.clone();
-        let response = self.wait_for(proxy.http.get_from_lan(&url, headers)).await;
+        let response = self.wait_for(proxy.http.get_from_node(&url, headers)).await;
         let response = response.inspect_err(|failure| self.node.report_failure(&failure.kind))?;
         let mut body = response.require_status(http::StatusCode::OK).await?.body;
         body.disable_timeout();
@@ -130,7 +130,7 @@ impl NodeWatch {
 }
 
 async fn probe_node(proxy: &Proxy, url: &Url) -> bool {
-    let request = proxy.http.get_from_lan(url, HeaderMap::new());
+    let request = proxy.http.get_from_node(url, HeaderMap::new());
     let time = proxy.progress_check_interval * PROBE_TIMEOUT_CHECKS;
     let Ok(response) = with_timeout(time, FailureKind::NoResponse, url, request).await else { return false };
     response.body.discard().await;

@@ -106,7 +106,7 @@ fn shell_and_perl_query_the_node_once_and_only_about_hosts_with_an_entry() {
     let shell_code = format!(
         "{}HOSTS_FILE={} node=node:1; node_confirms() {{ printf '%s ' \"$1\" >&2; [ \"$1\" = \"${{1%.3}}\" ]; }}
          print_addresses_to_compare() {{ echo \"$1 \"; }}
-         for url in {urls}; do node_resolves_alike $url; printf $?; done",
+         for url in {urls}; do node_can_stand_in $url; printf $?; done",
         installable_script_text("client.sh"),
         file.path().display()
     );
@@ -142,7 +142,7 @@ fn hooks_compare_public_addresses_only_with_private_ones() {
     let code = format!(
         "{}PATH={}:$PATH HOSTS_FILE=/dev/null RUN=/nonexistent/run node=node:1; exec 3>&2
          node_confirms() {{ printf '%s ' \"$1\" >&3; [ \"$1\" = '/-/resolves/split.example.org?private' ]; }}
-         for name in public split mixed unknown; do node_resolves_alike http://$name.example.org; printf $?; done",
+         for name in public split mixed unknown; do node_can_stand_in http://$name.example.org; printf $?; done",
         installable_script_text("client.sh"),
         directory.path().display()
     );

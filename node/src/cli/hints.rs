@@ -39,7 +39,7 @@ const UNKNOWN_SUBCOMMAND_HINTS: [(&[&str], &str); 12] = [
     (&["remove"], "`imirror purge URL` removes a file from the cache, and `imirror uninstall` removes the service"),
     (
         &["setup", "set-up"],
-        "`curl -fsS --noproxy '*' --connect-timeout 5 http://NODE:3142/-/setup | sh` sets up a client, and `imirror install` installs a node",
+        "`imirror site show` prints the command that sets up a client, and `imirror install` installs a node",
     ),
     (
         &["version", "about"],

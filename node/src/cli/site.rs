@@ -34,7 +34,7 @@ const SERVICE_STATE_DIR: &str = "/var/lib/imirror";
 pub(super) struct SiteInfo {
     /// The public ID of the site.
     id: String,
-    /// The public key with which clients verify the site's signed node list. Clients pin this key during setup.
+    /// The public key that the site's nodes prove to clients. Clients pin this key during setup.
     key: String,
     /// The secret token that grants membership of the site. A workstation has only the workstation token.
     token: String,
@@ -63,8 +63,7 @@ struct InstallAndSetupCommands {
     install: Option<String>,
     /// The client setup command.
     client: Option<String>,
-    /// A client setup command that verifies the checksum of the downloaded setup script before running it, for networks
-    /// where the download could be tampered with.
+    /// The client setup command for machines whose download program cannot pin a key. It contains the script's checksum.
     client_checked: Option<String>,
 }
 
@@ -125,7 +124,10 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
     );
     for (label, command) in [
         ("To set up a client, run this on it", &lines.client),
-        ("To set up a client and verify the script first, run this instead", &lines.client_checked),
+        (
+            "On a client without curl or in FIPS mode, run this instead. It changes with each upgrade of this node",
+            &lines.client_checked,
+        ),
     ] {
         text.extend(command.as_ref().map(|command| format!("\n{label}:\n\n{command}\n")));
     }
@@ -222,14 +224,11 @@ fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(String, I
     }
     // If the node cannot describe its own binary, there is no installation command.
     let binary_info: Option<BinaryInfo> = request_node_api(socket, "GET", Endpoint::BinaryInfo.path()).ok();
+    let key = status.node.site_key?;
     let lines = InstallAndSetupCommands {
         install: binary_info.as_ref().map(|binary_info| node_install_command(&token.to_text(), &address, binary_info)),
-        client: Some(setup::setup_command(&address)),
-        client_checked: Some(setup::command_with_checksum_check(
-            &address,
-            binary_info.as_ref(),
-            &site_keys::site_public_key(token).ok()?.to_string(),
-        )),
+        client: Some(setup::setup_command(&address, key)),
+        client_checked: Some(setup::command_with_checksum_check(&address, binary_info.as_ref(), key)),
     };
     Some((address, lines))
 }

@@ -48,10 +48,14 @@ pub(super) fn format_status(
     let problems = status.problems(health, now);
     add_problems(&mut screen, &problems, is_service);
     let is_healthy = !problems.iter().any(|problem| problem.kind.is_alarm());
-    if is_healthy && status.site.history.total.requests == 0 && !status.site.is_own_node_workstation() {
+    if is_healthy
+        && status.site.history.total.requests == 0
+        && !status.site.is_own_node_workstation()
+        && let Some(key) = node.site_key
+    {
         screen.add_row("next", "To set up a client, run this on it:");
         // Never truncate the setup command, because a partial command is useless.
-        screen.text += &format!("    {}\n", setup::setup_command(&node.address));
+        screen.text += &format!("    {}\n", setup::setup_command(&node.address, key));
     }
     add_site_statistics(&mut screen, status);
     for (name, text) in local_node_statistics_rows(status) {

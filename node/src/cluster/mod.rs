@@ -4,6 +4,7 @@
 //! Nodes communicate only over QUIC. If the network blocks UDP, each node serves clients on its own and logs the
 //! reason. There is no fallback transport, because it would need its own connection management.
 
+mod client_tls;
 pub mod description;
 pub mod discovery;
 pub mod endpoint;

@@ -1,8 +1,8 @@
-//! The keys with which this node signs the node list for clients.
+//! The keys with which this node proves to clients that it belongs to their site.
 //!
 //! The signing key, called the site key, is derived from the site token, so all servers have the same key. A server also
-//! keeps the keys of its earlier tokens. After a token change, the node uses an earlier key to vouch for the new key to
-//! clients that have pinned the earlier key. Those clients then adopt the new key.
+//! keeps the keys of its earlier tokens. After a token change, the node proves an earlier key to the clients that have
+//! pinned it. Its node list names the new key, which those clients then adopt.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,14 @@ use anyhow::Context;
 use imirror_common::node_list::SIGNATURES_PER_LIST_MAX;
 use imirror_common::site_key::{InvalidKeySeed, SigningKey, SiteKey};
 use imirror_protocol::token::Token;
+use tokio_rustls::TlsAcceptor;
 
 use super::identity::{save_site_token, site_token_path, write_private_file};
 use super::web_ui_keys::WebUiSecret;
 
 type Seed = [u8; 32];
 
-/// The key with which this node signs the node list for clients, and the keys of the site's earlier tokens.
+/// The site key with its private half, and the keys of the site's earlier tokens.
 pub struct SiteSigningKeys {
     pub current: SigningKey,
     former: Vec<SigningKey>,
@@ -62,13 +63,22 @@ impl SiteSigningKeys {
         Ok(Self { former, ..Self::from_token(token)? })
     }
 
+    /// Returns the TLS acceptor for the client port.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the TLS library rejects a key.
+    pub fn tls_acceptor(&self) -> anyhow::Result<TlsAcceptor> {
+        super::client_tls::acceptor([&self.current].into_iter().chain(&self.former))
+    }
+
     /// Returns the keys of earlier tokens that sign the list for a client: all of them, unless it has named its key.
     pub fn former_keys_for(&self, trusted: Option<SiteKey>) -> impl Iterator<Item = &SigningKey> {
         self.former.iter().filter(move |former| trusted.is_none_or(|key| former.public_key() == key))
     }
 }
 
-/// Returns the public key with which clients verify the signed node list of the site that uses `token`.
+/// Returns the public key that the clients of the site with `token` pin.
 ///
 /// # Errors
 ///

@@ -76,6 +76,7 @@ pub(super) struct Components {
     pub(super) logins: Arc<Logins>,
     pub(super) peer_transfers: PeerTransferService,
     pub(super) site_keys: SiteSigningKeys,
+    client_tls: tokio_rustls::TlsAcceptor,
     pub(super) site: Site,
     pub(super) drain: DrainState,
     pub(super) statistics: SiteStatistics,
@@ -233,6 +234,7 @@ impl Components {
             python_pages,
             logins: Arc::new(logins),
             peer_transfers,
+            client_tls: site_keys.tls_acceptor()?,
             site_keys,
             site,
             drain: DrainState::default(),
@@ -266,8 +268,9 @@ impl Components {
             return true;
         }
         let own_address = self.own_address();
-        let lines =
-            service::startup_instructions(&self.config.name, self.config.listen, own_address, &self.public_address());
+        let Config { name, listen, .. } = &self.config;
+        let key = self.site_keys.current.public_key();
+        let lines = service::startup_instructions(name, *listen, own_address, &self.public_address(), key);
         lines.iter().for_each(|line| tracing::info!("{line}"));
         self.print_web_ui_link(&self.public_address());
         if let Some(advice) = self.config.clients.advice_for_own_subnet(own_address) {
@@ -319,6 +322,7 @@ impl Components {
     pub(super) fn client_service(self: &Arc<Self>) -> Arc<ClientService> {
         Arc::new(ClientService {
             proxy: self.proxy.clone(),
+            tls: self.client_tls.clone(),
             registries: self.registries.clone(),
             python_pages: self.python_pages.clone(),
             logins: self.logins.clone(),

@@ -76,6 +76,7 @@ impl NodeQueries for Components {
                 version: imirror_common::build::version_with_commit(),
                 started: self.started,
                 address: self.public_address(),
+                site_key: Some(self.site_keys.current.public_key()),
             },
             site: self.statistics.site_status(&usage, &address),
             cache: CacheUsage {

@@ -8,6 +8,8 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::time::Instant;
 
+use imirror_common::site_key::SiteKey;
+
 use crate::store::StoreUsage;
 use crate::web::setup;
 
@@ -129,7 +131,13 @@ pub(super) fn display_address(own_address: IpAddr, port: u16) -> String {
 }
 
 /// Returns the startup instructions: the address for clients, the client setup command and the URL of the web UI.
-pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own_address: IpAddr, node: &str) -> [String; 3] {
+pub(super) fn startup_instructions(
+    name: &str,
+    listen: SocketAddr,
+    own_address: IpAddr,
+    node: &str,
+    key: SiteKey,
+) -> [String; 3] {
     let (reachability, setup_hint) = if own_address.is_unspecified() {
         (
             "This machine has no network yet".into(),
@@ -138,7 +146,7 @@ pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own_address: 
     } else {
         (
             format!("Clients can reach it at {node}"),
-            format!("To set up a client, run this on it: {}", setup::setup_command(node)),
+            format!("To set up a client, run this on it: {}", setup::setup_command(node, key)),
         )
     };
     [
@@ -176,18 +184,22 @@ mod tests {
     fn startup_instructions_use_the_address_that_clients_reach() {
         let instructions = |own_address: &str| {
             let own_address = own_address.parse().unwrap();
-            startup_instructions("lab1", "[::]:3142".parse().unwrap(), own_address, &display_address(own_address, 3142))
-                .join("\n")
+            let key = format!("imk_{}", "A".repeat(43)).parse().unwrap();
+            startup_instructions(
+                "lab1",
+                "[::]:3142".parse().unwrap(),
+                own_address,
+                &display_address(own_address, 3142),
+                key,
+            )
+            .join("\n")
         };
         insta::assert_snapshot!(instructions("192.0.2.1"), @r##"
 imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142
-To set up a client, run this on it: curl -fsS --noproxy '*' --connect-timeout 5 http://192.0.2.1:3142/-/setup | sh
+To set up a client, run this on it: curl -fsSk --noproxy '*' --connect-timeout 5 --pinnedpubkey sha256//PIN https://192.0.2.1:3142/-/setup | sh
 Web UI: http://192.0.2.1:3142/-/
 "##);
-        assert!(
-            instructions("2001:db8::1")
-                .contains("curl -fsS --noproxy '*' --connect-timeout 5 'http://[2001:db8::1]:3142/-/setup'")
-        );
+        assert!(instructions("2001:db8::1").contains(" 'https://[2001:db8::1]:3142/-/setup'"));
         insta::assert_snapshot!(instructions("::"), @r##"
 imirror lab1 is listening on [::]:3142. This machine has no network yet
 The client setup command will be logged when the network is up

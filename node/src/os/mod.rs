@@ -12,6 +12,7 @@ pub mod load;
 pub mod mapping;
 pub mod net;
 pub mod netlink;
+mod optional_tls;
 pub mod process;
 pub mod rate;
 pub mod routing;

@@ -6,11 +6,12 @@
 //! before the slice are sent with `sendmsg(MSG_MORE)` and the slice itself with `sendfile`. To hyper, the result looks
 //! like an ordinary short write.
 //!
-//! This is only an optimisation. Any other consumer of the slice, such as TLS, a writer that copies its buffers or a
-//! test, reads the same bytes from memory.
+//! On a connection with TLS, the slice is read from its file instead, so that a disk error cannot cause SIGBUS.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::os::unix::fs::FileExt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,8 +22,18 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::net::{SendAncillaryBuffer, SendFlags};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
 
 use super::mapping::FileMapping;
+use super::optional_tls::OptionalTlsStream;
+
+/// The maximum number of bytes that one write encrypts. A connection to a slow client buffers as many.
+const ENCRYPTED_WRITE_BYTES_MAX: usize = 64 * 1024;
+
+thread_local! {
+    /// The bytes of a file on their way to encryption.
+    static PLAINTEXT: RefCell<Vec<u8>> = RefCell::new(vec![0; ENCRYPTED_WRITE_BYTES_MAX]);
+}
 
 /// The maximum number of bytes per `sendfile` call, so that one fast client cannot occupy a thread for long.
 const SENDFILE_CALL_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -86,9 +97,8 @@ impl SendfileQueue {
 }
 
 /// A TCP stream that uses `sendfile` for slices of the mappings registered in its `SendfileQueue`.
-#[derive(Debug)]
 pub struct SendfileStream {
-    stream: TcpStream,
+    stream: OptionalTlsStream,
     queue: SendfileQueue,
     is_corked: bool,
     /// Bytes pushed back by `unread`, which are read before any new data from the socket.
@@ -97,6 +107,15 @@ pub struct SendfileStream {
 
 impl SendfileStream {
     pub fn new(stream: TcpStream) -> Self {
+        Self::from_stream(OptionalTlsStream::Plain(stream))
+    }
+
+    /// Like `new`, but the client can start TLS. The caller must read before it writes.
+    pub fn with_optional_tls(stream: TcpStream, acceptor: TlsAcceptor) -> Self {
+        Self::from_stream(OptionalTlsStream::Undecided(stream, acceptor))
+    }
+
+    fn from_stream(stream: OptionalTlsStream) -> Self {
         Self { stream, queue: SendfileQueue::default(), is_corked: false, unread: Bytes::new() }
     }
 
@@ -115,7 +134,8 @@ impl SendfileStream {
     /// Sets or clears `TCP_CORK`. A corked socket sends only full segments, but the kernel flushes it after 200 ms
     /// (tcp(7)). If the option cannot be set, data is sent immediately.
     fn set_corked(&mut self, is_corked: bool) {
-        if self.is_corked != is_corked && rustix::net::sockopt::set_tcp_cork(&self.stream, is_corked).is_ok() {
+        let Ok(socket) = self.stream.plain() else { return };
+        if self.is_corked != is_corked && rustix::net::sockopt::set_tcp_cork(socket, is_corked).is_ok() {
             self.is_corked = is_corked;
         }
     }
@@ -125,11 +145,12 @@ impl SendfileStream {
     fn poll_when_writable(
         &self,
         cx: &mut Context<'_>,
-        mut io: impl FnMut() -> io::Result<usize>,
+        mut io: impl FnMut(&TcpStream) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
+        let socket = self.stream.plain()?;
         loop {
-            ready!(self.stream.poll_write_ready(cx))?;
-            match self.stream.try_io(Interest::WRITABLE, &mut io) {
+            ready!(socket.poll_write_ready(cx))?;
+            match socket.try_io(Interest::WRITABLE, || io(socket)) {
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
                 done => return Poll::Ready(done),
             }
@@ -137,9 +158,9 @@ impl SendfileStream {
     }
 
     fn poll_send_with_msg_more(&self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        self.poll_when_writable(cx, || {
+        self.poll_when_writable(cx, |socket| {
             let sent = rustix::net::sendmsg(
-                &self.stream,
+                socket,
                 bufs,
                 &mut SendAncillaryBuffer::default(),
                 SendFlags::MORE | SendFlags::NOSIGNAL,
@@ -154,13 +175,17 @@ impl SendfileStream {
     /// # Errors
     /// Fails if the connection fails, or with `UnexpectedEof` if the file was truncated.
     pub fn poll_write_mapped(
-        &self,
+        &mut self,
         cx: &mut Context<'_>,
         before: &[IoSlice<'_>],
         mapping: &FileMapping,
         offset: u64,
         len: usize,
     ) -> Poll<io::Result<usize>> {
+        if let OptionalTlsStream::Encrypted(stream) = &mut self.stream {
+            return poll_encrypt(stream, cx, before, Some((mapping, offset, len)));
+        }
+
         let bytes_before: usize = before.iter().map(|buf| buf.len()).sum();
         if bytes_before > 0 {
             let sent = ready!(self.poll_send_with_msg_more(cx, before))?;
@@ -184,9 +209,9 @@ impl SendfileStream {
         offset: u64,
         len: usize,
     ) -> Poll<io::Result<usize>> {
-        self.poll_when_writable(cx, || {
+        self.poll_when_writable(cx, |socket| {
             let mut at = offset;
-            match rustix::fs::sendfile(&self.stream, mapping.file(), Some(&mut at), len.min(SENDFILE_CALL_BYTES_MAX))? {
+            match rustix::fs::sendfile(socket, mapping.file(), Some(&mut at), len.min(SENDFILE_CALL_BYTES_MAX))? {
                 // The cached file was truncated. Abort the connection instead of accessing the missing pages.
                 0 => Err(io::ErrorKind::UnexpectedEof.into()),
                 sent => {
@@ -196,6 +221,26 @@ impl SendfileStream {
             }
         })
     }
+}
+
+/// Writes the start of the buffers and of the file's range to a TLS stream, once that has sent its earlier data.
+fn poll_encrypt(
+    stream: &mut (impl AsyncWrite + Unpin),
+    cx: &mut Context<'_>,
+    bufs: &[IoSlice<'_>],
+    file_range: Option<(&FileMapping, u64, usize)>,
+) -> Poll<io::Result<usize>> {
+    ready!(Pin::new(&mut *stream).poll_flush(cx))?;
+    PLAINTEXT.with_borrow_mut(|plaintext| {
+        let mut free = &mut plaintext[..];
+        let mut filled = io::Write::write_vectored(&mut free, bufs)?;
+        if let Some((mapping, offset, len)) = file_range {
+            let len = len.min(free.len());
+            mapping.file().read_exact_at(&mut free[..len], offset)?;
+            filled += len;
+        }
+        Pin::new(stream).poll_write(cx, &plaintext[..filled])
+    })
 }
 
 impl AsyncWrite for SendfileStream {
@@ -210,7 +255,11 @@ impl AsyncWrite for SendfileStream {
     ) -> Poll<io::Result<usize>> {
         let mapped = bufs.iter().enumerate().find_map(|(i, buf)| Some((i, self.queue.find(buf.as_ptr())?)));
         let Some((index, (mapping, offset))) = mapped else {
-            return Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+            return match &mut self.stream {
+                OptionalTlsStream::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+                OptionalTlsStream::Encrypted(stream) => poll_encrypt(stream, cx, bufs, None),
+                _ => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+            };
         };
         if bufs[index].len() >= CORKED_WRITE_BYTES_MIN && self.queue.0.more.load(Ordering::Relaxed) {
             self.set_corked(true);
@@ -229,11 +278,18 @@ impl AsyncWrite for SendfileStream {
         if !self.queue.0.more.load(Ordering::Relaxed) {
             self.set_corked(false);
         }
-        Pin::new(&mut self.stream).poll_flush(cx)
+        match &mut self.stream {
+            OptionalTlsStream::Encrypted(stream) => Pin::new(stream).poll_flush(cx),
+            _ => Poll::Ready(Ok(())),
+        }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        match &mut self.stream {
+            OptionalTlsStream::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            OptionalTlsStream::Encrypted(stream) => Pin::new(stream).poll_shutdown(cx),
+            _ => Poll::Ready(Ok(())),
+        }
     }
 }
 
@@ -244,7 +300,13 @@ impl AsyncRead for SendfileStream {
             buf.put_slice(&self.unread.split_to(len));
             return Poll::Ready(Ok(()));
         }
-        Pin::new(&mut self.stream).poll_read(cx, buf)
+        // As with a plain socket, a caller may wait for the next request without flushing its response.
+        if let OptionalTlsStream::Encrypted(stream) = &mut self.stream
+            && let Poll::Ready(result) = Pin::new(stream).poll_flush(cx)
+        {
+            result?;
+        }
+        self.stream.poll_read(cx, buf)
     }
 }
 
@@ -303,7 +365,8 @@ mod tests {
             client.read_to_end(&mut received).await.unwrap();
             received
         });
-        let is_corked = |server: &SendfileStream| rustix::net::sockopt::tcp_cork(&server.stream).unwrap();
+        let is_corked =
+            |server: &SendfileStream| rustix::net::sockopt::tcp_cork(server.stream.plain().unwrap()).unwrap();
         for (more, half) in [
             (true, 0..CORKED_WRITE_BYTES_MIN as u64),
             (false, CORKED_WRITE_BYTES_MIN as u64..2 * CORKED_WRITE_BYTES_MIN as u64),

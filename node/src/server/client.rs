@@ -23,6 +23,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::coop;
+use tokio_rustls::TlsAcceptor;
 
 use super::body::ResponseBody;
 use super::client_quota::{CONNECTIONS_PER_CLIENT_MAX, ClientQuota};
@@ -110,6 +111,7 @@ pub(super) struct NodeGeneratedErrorMarker;
 /// The HTTP server for clients, with the state that all client connections share.
 pub struct ClientService {
     pub proxy: Proxy,
+    pub tls: TlsAcceptor,
     pub registries: Arc<RegistryCache>,
     pub python_pages: Arc<PythonIndexPages>,
     pub logins: Arc<Logins>,
@@ -206,7 +208,7 @@ impl ClientService {
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(CLIENT_WRITE_TIMEOUT));
         let local = stream.local_addr().ok();
         let destination = net::original_destination(&stream);
-        let mut stream = SendfileStream::new(stream);
+        let mut stream = SendfileStream::with_optional_tls(stream, self.tls.clone());
         let sendfile_queue = stream.files_queued_for_sendfile();
         let address = peer.ip().to_canonical();
         let client = ClientConnectionState::new(self, address, local, destination, sendfile_queue);

@@ -22,7 +22,7 @@ use crate::upstream::run_of_request;
 
 const WITHHELD_METADATA_MESSAGE: &str = "The mirror is failing, and the cached copy of its metadata could hide the \
     updates on the client's other mirrors. To use that copy, run the setup command on the client \
-    (`curl -fsS --noproxy '*' --connect-timeout 5 http://NODE:3142/-/setup | sh`), or set \
+    (`sudo imirror site show` on a node prints it), or set \
     `[freshness] always_serve_stale = true` on the nodes.";
 
 const WITHHELD_VERSION_LIST_MESSAGE: &str = "Upstream is failing, and a deployment that reads the cached list of \

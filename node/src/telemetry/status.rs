@@ -18,6 +18,7 @@ mod why;
 
 use std::collections::BTreeMap;
 
+use imirror_common::site_key::SiteKey;
 use serde::{Deserialize, Serialize};
 
 use super::Outcome;
@@ -140,6 +141,7 @@ impl Status {
                 version: "0.1.0".into(),
                 started: Timestamp(1_793_526_185_007),
                 address: "192.0.2.1:3142".into(),
+                site_key: format!("imk_{}", "A".repeat(43)).parse().ok(),
             },
             site: SiteStatus {
                 id: "b1946ac92492d234".into(),
@@ -233,6 +235,8 @@ pub struct NodeIdentity {
     pub started: Timestamp,
     /// The address that clients connect to, as `ADDRESS:PORT`.
     pub address: String,
+    /// The public key that the node proves to its clients.
+    pub site_key: Option<SiteKey>,
 }
 
 /// The site that this node belongs to, which is the cluster of nodes that share a token.

@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use http::{Response, StatusCode};
 pub use imirror_client::scripts::setup_script as script;
+use imirror_common::hashing::sha256_hex;
+use imirror_common::site_key::SiteKey;
 
 use super::binary::{self, BinaryInfo};
 use super::endpoint::Endpoint;
@@ -14,38 +16,40 @@ use crate::telemetry::text::quote_for_shell;
 /// recommending the setup command, which also caches HTTPS repositories and falls back to upstream.
 pub fn manual_setup_instructions(client: &PackageManagerInfo, node: &str) -> String {
     format!(
-        "{}# The setup command also covers HTTPS repositories, and falls back to upstream if the node is down:\n# {}\n",
-        client.manual_setup.replace("{node}", node),
-        setup_command(node)
+        "{}# The setup command also covers HTTPS repositories, and falls back to upstream if the node is down.\n\
+         # `sudo imirror site show` on a node prints it.\n",
+        client.manual_setup.replace("{node}", node)
     )
 }
 
-/// Returns the setup command for the node at this `HOST:PORT`. The script calls sudo itself, so that the command also
-/// works in a root shell without sudo.
-pub fn setup_command(node: &str) -> String {
-    format!("curl -fsS --noproxy '*' --connect-timeout 5 {} | sh", setup_url_for_shell(node))
+/// Returns the setup command for the node at this `HOST:PORT`. `-k` skips only the check of the certificate's issuer and
+/// name, which the pin replaces. The script calls sudo itself, so that the command also works in a root shell without sudo.
+///
+/// Never show this command in a response over plain HTTP, in which an attacker could replace the pin.
+pub fn setup_command(node: &str, key: SiteKey) -> String {
+    let url = quote_for_shell(&format!("https://{node}{}", Endpoint::SetupScript.path()));
+    format!("curl -fsSk --noproxy '*' --connect-timeout 5 --pinnedpubkey {} {url} | sh", key.curl_pin())
 }
 
-/// Returns the URL of the setup script on the node at this `HOST:PORT`, as one word of a shell command.
-pub(crate) fn setup_url_for_shell(node: &str) -> String {
-    quote_for_shell(&format!("http://{node}{}", Endpoint::SetupScript.path()))
-}
-
-/// Returns a setup command for untrusted networks. It verifies the SHA-256 of the script, which contains the checksums
-/// of the node's `binaries`, and makes the client accept only the site with this key.
-pub fn command_with_checksum_check(node: &str, binaries: Option<&BinaryInfo>, site_key: &str) -> String {
+/// Returns the setup command for machines whose download program cannot pin a key. It verifies the SHA-256 of the script,
+/// which contains the checksums of the node's `binaries`.
+pub fn command_with_checksum_check(node: &str, binaries: Option<&BinaryInfo>, key: SiteKey) -> String {
+    let url = quote_for_shell(&format!("http://{node}{}", Endpoint::BareSetupScript.path()));
     format!(
-        "curl -fsS --noproxy '*' --connect-timeout 5 {} -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
-         sh setup.sh --site {} --site-key {site_key}",
-        quote_for_shell(&format!("http://{node}{}", Endpoint::BareSetupScript.path())),
-        imirror_common::hashing::sha256_hex(script_with_checksums(binaries)),
+        "f=$(mktemp) && {{ no_proxy='*' wget --proxy=off -T 5 -qO \"$f\" {url} || \
+         curl -fsS --noproxy '*' --connect-timeout 5 -o \"$f\" {url}; }} && echo \"{}  $f\" | sha256sum -c && \
+         sh \"$f\" --site {} --site-key {key}",
+        sha256_hex(script_with_checksums(binaries)),
         quote_for_shell(node)
     )
 }
 
-/// Returns the script that `/-/setup.sh` serves. It is identical on all nodes that have the same binaries.
+/// Returns the script that `/-/setup.sh` serves. It is identical on all nodes that have the same binaries. A script that
+/// runs from a pipe has to download itself again, so its second line has the checksum of all other lines.
 fn script_with_checksums(binaries: Option<&BinaryInfo>) -> String {
-    script_with_variable("IMIRROR_BINARIES", &binaries.map(BinaryInfo::checksum_lines).unwrap_or_default())
+    let script =
+        script_with_variable("IMIRROR_BINARIES", &binaries.map(BinaryInfo::checksum_lines).unwrap_or_default());
+    script.replacen('\n', &format!("\nIMIRROR_SCRIPT={}\n", sha256_hex(&script)), 1)
 }
 
 /// Returns the setup script with an assignment after its `#!` line. `value` must not contain a single quote.

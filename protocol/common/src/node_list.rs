@@ -1,10 +1,8 @@
-//! The signed list of the nodes of a site (cluster), which a node serves at `/-/nodes?nonce=NONCE`.
+//! The list of the nodes of a site (cluster), which a node serves at `/-/nodes`.
 //!
-//! The first line of the body is a [`NodeList`] in JSON. Each further line is a signature of that line: one by the
-//! site's current key, and one by each earlier site key that the node still has. The request names no key, because a
-//! stranger can have a node's address on another network.
-//! The client's nonce makes the list valid for one run of the client only, so neither side needs a correct clock. Later
-//! versions may add fields.
+//! The first line of the body is a [`NodeList`] in JSON, and later versions may add fields. A client reads it over TLS,
+//! which authenticates it. Clients up to 0.15.0 use plain HTTP and send a nonce. For them, each further line is a
+//! signature of the first: one by the site's current key, and one by each earlier site key that the node still has.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,6 +12,8 @@ use crate::site_key::{SigningKey, SiteKey};
 
 /// The path at which nodes serve the node list.
 pub const NODE_LIST_PATH: &str = "/-/nodes";
+/// The query string with which a client reports that it has a fixed list of nodes.
+pub const FIXED_LIST_QUERY: &str = "fixed-list";
 /// The path to which a client sends its machine token, as the query string.
 pub const MACHINE_PATH: &str = "/-/machine";
 /// The header in which a request for [`MACHINE_PATH`] states the host name of the client.
@@ -32,13 +32,12 @@ const QUERY_PARAMETER_BYTES_MAX: usize = 64;
 /// message.
 const SIGNATURE_CONTEXT: &str = "imirror node list 1\n";
 
-/// The query string of a request for the node list.
+/// The query string with which a client up to 0.15.0 requests the node list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeListRequest {
     /// A random string that the node repeats in the signed list, so that an old list cannot be replayed.
     pub nonce: String,
     /// The public key of the site (cluster) that the client trusts, or `None` while the client is being set up.
-    /// Only clients up to 0.15.0 send it.
     pub key: Option<SiteKey>,
 }
 
@@ -86,20 +85,6 @@ pub enum InvalidNodeList {
     Malformed,
     #[error("the node list exceeds the limit of {NODES_PER_LIST_MAX} nodes or {SIGNED_LIST_BYTES_MAX} bytes")]
     TooLarge,
-    #[error("the node list was signed for another request, so it may be a replay")]
-    Replayed,
-    #[error("the signature of the node list is not valid")]
-    Forged,
-}
-
-/// A node list that has the request's nonce, and a valid signature by the site key that the list itself names. That key
-/// can belong to another site, so callers must check `is_trusted`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VerifiedNodeList {
-    pub list: NodeList,
-    /// Whether the site key that the client trusts has signed the node list, as the site's current key or as a former
-    /// key.
-    pub is_trusted: bool,
 }
 
 /// Returns the ID under which the machine with this token is listed. Every client can read the list, so the ID is a
@@ -109,11 +94,6 @@ pub fn machine_id_of_token(token: &str) -> String {
 }
 
 impl NodeListRequest {
-    /// Returns the path and query string of the request.
-    pub fn path_and_query(&self) -> String {
-        format!("{NODE_LIST_PATH}?nonce={}", self.nonce)
-    }
-
     /// Parses a query string, ignoring unknown parameters. Returns `None` if the nonce or the key is not valid.
     pub fn parse(query: &str) -> Option<Self> {
         let parameter = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
@@ -121,44 +101,33 @@ impl NodeListRequest {
         let key = parameter("key").map(str::parse).transpose().ok()?;
         is_valid_query_parameter(nonce).then(|| Self { nonce: nonce.to_owned(), key })
     }
+}
 
-    /// Parses and verifies the body of a response to this request.
+impl NodeList {
+    /// Parses the body of a response that has come over an authenticated connection.
     ///
     /// # Errors
     ///
     /// See [`InvalidNodeList`].
-    pub fn verify_response(&self, body: &[u8]) -> Result<VerifiedNodeList, InvalidNodeList> {
+    pub fn parse(body: &[u8]) -> Result<Self, InvalidNodeList> {
         if body.len() > SIGNED_LIST_BYTES_MAX {
             return Err(InvalidNodeList::TooLarge);
         }
-        let text = str::from_utf8(body).map_err(|_| InvalidNodeList::Malformed)?;
-        let (json, signatures) = text.split_once('\n').ok_or(InvalidNodeList::Malformed)?;
-        let list: NodeList = serde_json::from_str(json).map_err(|_| InvalidNodeList::Malformed)?;
-        let message = bytes_to_sign(json);
-        let is_signed_by = |key: SiteKey| {
-            signatures.lines().take(SIGNATURES_PER_LIST_MAX).any(|line| key.is_valid_signature(&message, line))
-        };
+        let json = body.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        let list: Self = serde_json::from_slice(json).map_err(|_| InvalidNodeList::Malformed)?;
         if list.nodes.len() > NODES_PER_LIST_MAX {
-            Err(InvalidNodeList::TooLarge)
-        } else if list.nonce != self.nonce {
-            Err(InvalidNodeList::Replayed)
-        } else if !is_signed_by(list.key) {
-            Err(InvalidNodeList::Forged)
-        } else {
-            let is_trusted = self.key.is_some_and(|key| key == list.key || is_signed_by(key));
-            Ok(VerifiedNodeList { list, is_trusted })
+            return Err(InvalidNodeList::TooLarge);
         }
+        Ok(list)
     }
-}
 
-impl NodeList {
     /// Serialises and signs this node list, and returns the response body. The list is signed with the site's current
     /// key, and also with the `former` keys, one of which the client may still trust.
     pub fn sign<'a>(&self, current: &'a SigningKey, former: impl IntoIterator<Item = &'a SigningKey>) -> String {
         // Serialising these types cannot fail.
         let json = serde_json::to_string(self).unwrap_or_default();
-        let message = bytes_to_sign(&json);
-        let signatures = [current].into_iter().chain(former).map(|key| key.sign(&message));
+        let message = [SIGNATURE_CONTEXT, &json].concat();
+        let signatures = [current].into_iter().chain(former).map(|key| key.sign(message.as_bytes()));
         [json].into_iter().chain(signatures).map(|line| line + "\n").collect()
     }
 
@@ -173,20 +142,15 @@ fn is_valid_query_parameter(parameter: &str) -> bool {
     parameter.len() <= QUERY_PARAMETER_BYTES_MAX && parameter.bytes().all(is_allowed)
 }
 
-fn bytes_to_sign(json: &str) -> Vec<u8> {
-    [SIGNATURE_CONTEXT, json].concat().into_bytes()
-}
-
 #[cfg(test)]
 mod tests {
+    use base64::Engine;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
     use super::*;
 
     fn signing_key_from_seed(seed: u8) -> SigningKey {
         SigningKey::from_seed(&[seed; 32]).unwrap()
-    }
-
-    fn request_trusting_key(seed: u8) -> NodeListRequest {
-        NodeListRequest { nonce: "n-1".into(), key: Some(signing_key_from_seed(seed).public_key()) }
     }
 
     fn sample_node_list(seed: u8, nodes: usize) -> NodeList {
@@ -207,37 +171,29 @@ mod tests {
     }
 
     #[test]
-    fn list_is_trusted_only_if_the_requested_key_has_signed_it() {
-        let body = sample_node_list(1, 1).sign(&signing_key_from_seed(1), &[4, 5, 2].map(signing_key_from_seed));
-        let verified = |seed| request_trusting_key(seed).verify_response(body.as_bytes()).unwrap();
-        assert_eq!(verified(1).list, sample_node_list(1, 1));
-        assert_eq!([1, 2, 3].map(|seed| verified(seed).is_trusted), [true, true, false]);
-    }
-
-    #[test]
-    fn forged_replayed_and_huge_lists_are_rejected() {
-        let verify = |body: String| request_trusting_key(1).verify_response(body.as_bytes());
-        assert_eq!(verify(sample_node_list(1, 1).sign(&signing_key_from_seed(2), None)), Err(InvalidNodeList::Forged));
-        assert_eq!(
-            verify(sample_node_list(1, 1).sign(&signing_key_from_seed(1), None).replace("2.1:", "2.7:")),
-            Err(InvalidNodeList::Forged)
-        );
-        let earlier = NodeList { nonce: "n-0".into(), ..sample_node_list(1, 1) };
-        assert_eq!(verify(earlier.sign(&signing_key_from_seed(1), None)), Err(InvalidNodeList::Replayed));
-        assert_eq!(
-            verify(sample_node_list(1, NODES_PER_LIST_MAX + 1).sign(&signing_key_from_seed(1), None)),
-            Err(InvalidNodeList::TooLarge)
-        );
-        assert_eq!(verify(" ".repeat(SIGNED_LIST_BYTES_MAX + 1)), Err(InvalidNodeList::TooLarge));
-        assert!(InvalidNodeList::TooLarge.to_string().ends_with("256 nodes or 131072 bytes"));
-    }
-
-    #[test]
-    fn truncated_list_is_rejected() {
-        let body = sample_node_list(1, 1).sign(&signing_key_from_seed(1), None);
-        for length in 0..body.trim_end().len() {
-            assert!(request_trusting_key(1).verify_response(&body.as_bytes()[..length]).is_err(), "{length}");
+    fn current_and_former_keys_sign_the_list_as_released_clients_expect() {
+        let keys = [1, 2].map(signing_key_from_seed);
+        let body = sample_node_list(1, 1).sign(&keys[0], [&keys[1]]);
+        let lines = Vec::from_iter(body.lines());
+        let message = format!("imirror node list 1\n{}", lines[0]);
+        assert_eq!(lines.len(), 3);
+        for (key, signature) in keys.iter().zip(&lines[1..]) {
+            assert!(key.public_key().has_signed(message.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).unwrap()));
         }
+        assert_eq!(NodeList::parse(body.as_bytes()), Ok(sample_node_list(1, 1)));
+    }
+
+    #[test]
+    fn truncated_and_huge_lists_are_rejected() {
+        let body = |nodes| sample_node_list(1, nodes).sign(&signing_key_from_seed(1), None);
+        let valid = body(1);
+        for length in 0..valid.find('\n').unwrap() {
+            assert_eq!(NodeList::parse(&valid.as_bytes()[..length]), Err(InvalidNodeList::Malformed), "{length}");
+        }
+        for huge in [body(NODES_PER_LIST_MAX + 1), " ".repeat(SIGNED_LIST_BYTES_MAX + 1)] {
+            assert_eq!(NodeList::parse(huge.as_bytes()), Err(InvalidNodeList::TooLarge));
+        }
+        assert!(InvalidNodeList::TooLarge.to_string().ends_with("256 nodes or 131072 bytes"));
     }
 
     #[test]
@@ -247,16 +203,14 @@ mod tests {
             signing_key_from_seed(1).public_key(),
             r#"{"id":"a","name":"one","address":"192.0.2.1:3142","zone":"z","weight":1000,"signs":true,"new":2}"#
         );
-        let body =
-            format!("{json}\n{}\n", signing_key_from_seed(1).sign(format!("imirror node list 1\n{json}").as_bytes()));
-        assert_eq!(request_trusting_key(1).verify_response(body.as_bytes()).unwrap().list, sample_node_list(1, 1));
+        assert_eq!(NodeList::parse(json.as_bytes()), Ok(sample_node_list(1, 1)));
     }
 
     #[test]
-    fn request_names_no_key_and_invalid_parameters_are_rejected() {
-        assert_eq!(request_trusting_key(1).path_and_query(), "/-/nodes?nonce=n-1");
-        let with_key = format!("nonce=n-1&key={}", signing_key_from_seed(1).public_key());
-        assert_eq!(NodeListRequest::parse(&with_key), Some(request_trusting_key(1)));
+    fn request_with_invalid_parameters_is_rejected() {
+        let key = signing_key_from_seed(1).public_key();
+        let expected = NodeListRequest { nonce: "n-1".into(), key: Some(key) };
+        assert_eq!(NodeListRequest::parse(&format!("nonce=n-1&key={key}")), Some(expected));
         assert_eq!(NodeListRequest::parse("other=1"), Some(NodeListRequest { nonce: String::new(), key: None }));
         for query in ["nonce=a%0a", "nonce=a&key=b", &format!("nonce={}", "a".repeat(QUERY_PARAMETER_BYTES_MAX + 1))] {
             assert_eq!(NodeListRequest::parse(query), None, "{query}");

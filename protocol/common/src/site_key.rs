@@ -4,13 +4,20 @@ use std::fmt;
 use std::str::FromStr;
 
 use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use data_encoding::HEXLOWER;
+use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde::{Deserialize, Serialize};
 
 /// The prefix of a site key's text form. The prefix distinguishes this public key from the secret token with which
 /// nodes join a site, and keeps the text from starting with a dash.
 const SITE_KEY_PREFIX: &str = "imk_";
+
+/// The DER encodings of an Ed25519 public key and of its seed, up to the 32 bytes of the key (RFC 8410).
+const PUBLIC_KEY_DER_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
+const SEED_DER_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// A site's public key, which clients pin. It is not a secret. Its text form is one word of `[A-Za-z0-9_-]`.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,13 +36,33 @@ pub struct InvalidSiteKey;
 pub struct InvalidKeySeed;
 
 /// The private half of a [`SiteKey`]. Only nodes have it.
-pub struct SigningKey(Ed25519KeyPair);
+pub struct SigningKey {
+    pair: Ed25519KeyPair,
+    seed: [u8; 32],
+}
 
 impl SiteKey {
-    /// Returns whether `signature`, as returned by [`SigningKey::sign`], is this key's signature of `message`.
-    pub(crate) fn is_valid_signature(&self, message: &[u8], signature: &str) -> bool {
-        let key = UnparsedPublicKey::new(&ED25519, &self.0);
-        URL_SAFE_NO_PAD.decode(signature).is_ok_and(|signature| key.verify(message, &signature).is_ok())
+    /// Returns whether `signature` is this key's signature of `message`.
+    pub fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+        UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
+    }
+
+    /// Returns the value for curl's `--pinnedpubkey`.
+    pub fn curl_pin(&self) -> String {
+        format!("sha256//{}", STANDARD.encode(digest(&SHA256, &[PUBLIC_KEY_DER_PREFIX, &self.0].concat())))
+    }
+
+    /// Returns the TLS server name with which a client asks a node for this key. The name is not encrypted, and can
+    /// reach a stranger on another network. With a random `salt`, it reveals neither the site nor the client.
+    pub fn server_name(&self, salt: &[u8]) -> String {
+        let hash = blake3::keyed_hash(&self.0, salt).to_hex();
+        format!("{}.{}.imirror", HEXLOWER.encode(salt), &hash[..16])
+    }
+
+    /// Returns whether `name` is one of this key's [server names](Self::server_name).
+    pub fn has_server_name(&self, name: &str) -> bool {
+        let salt = name.split_once('.').and_then(|(salt, _)| HEXLOWER.decode(salt.as_bytes()).ok());
+        salt.is_some_and(|salt| self.server_name(&salt) == name)
     }
 }
 
@@ -46,19 +73,25 @@ impl SigningKey {
     ///
     /// Fails if the cryptography library rejects the seed.
     pub fn from_seed(seed: &[u8; 32]) -> Result<Self, InvalidKeySeed> {
-        Ed25519KeyPair::from_seed_unchecked(seed).map(Self).map_err(|_| InvalidKeySeed)
+        let pair = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| InvalidKeySeed)?;
+        Ok(Self { pair, seed: *seed })
     }
 
-    /// Returns the site's public key, which clients store and use to verify signed node lists.
+    /// Returns the site's public key, which clients pin.
     pub fn public_key(&self) -> SiteKey {
         let mut key = [0; 32];
-        key.copy_from_slice(self.0.public_key().as_ref());
+        key.copy_from_slice(self.pair.public_key().as_ref());
         SiteKey(key)
+    }
+
+    /// Returns the private key in the form that TLS libraries read.
+    pub fn to_pkcs8(&self) -> PrivatePkcs8KeyDer<'static> {
+        [SEED_DER_PREFIX, &self.seed].concat().into()
     }
 
     /// Returns the signature of `message` in URL-safe base64.
     pub(crate) fn sign(&self, message: &[u8]) -> String {
-        URL_SAFE_NO_PAD.encode(self.0.sign(message))
+        URL_SAFE_NO_PAD.encode(self.pair.sign(message))
     }
 }
 
@@ -100,6 +133,15 @@ impl fmt::Debug for SiteKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn server_name_selects_one_key_and_changes_with_its_salt() {
+        let [key, other] = [1, 2].map(|seed| SigningKey::from_seed(&[seed; 32]).unwrap().public_key());
+        let [name, next_name] = [b"one", b"two"].map(|salt| key.server_name(salt));
+        assert!(key.has_server_name(&name) && key.has_server_name(&next_name));
+        assert_ne!(name.split('.').nth(1), next_name.split('.').nth(1));
+        assert!(!other.has_server_name(&name) && !key.has_server_name("cache.example.org"));
+    }
 
     #[test]
     fn key_round_trips_through_text_and_other_text_is_rejected() {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use imirror_common::node_list::{ListedNode, NodeList, NodeListRequest};
-use imirror_common::site_key::SigningKey;
+use imirror_common::node_list::{ListedNode, NodeList};
+use imirror_common::site_key::{SigningKey, SiteKey};
 
 use crate::nodes::network::LocalNetwork;
 use crate::nodes::source::PinnedSite;
 use crate::nodes::state::DiscoveryState;
+use crate::nodes::tls::OTHER_KEY_MESSAGE;
 use crate::nodes::transport::{ConnectionInfo, HostPort, NetworkEvent, Response, Transport};
 use crate::nodes::{NodeChoice, NodeQuery, search};
 
@@ -33,9 +34,6 @@ pub(super) enum ServerBehaviour {
     Hangs,
     /// Responds with this status and an empty body.
     Status(u16),
-    Forges,
-    Replays,
-    Truncates,
     /// Forwards requests to the server at this index in `SimulatedNetwork::servers`.
     RelaysTo(usize),
 }
@@ -87,6 +85,7 @@ impl SimulatedNetwork {
         SimulatedTransport {
             simulation: self,
             client: client.clone(),
+            key: Some(client.state.key),
             now: Duration::ZERO,
             events,
             contacted,
@@ -94,9 +93,7 @@ impl SimulatedNetwork {
         }
     }
 
-    fn response_body(&self, server: &SimulatedServer, target: &str, client: IpAddr) -> String {
-        let Some(query) = target.strip_prefix("/-/nodes?") else { return "function FindProxyForURL".into() };
-        let request = NodeListRequest::parse(query).unwrap();
+    fn response_body(&self, server: &SimulatedServer, client: IpAddr) -> String {
         let members = self.servers.iter().filter(|other| other.key == server.key && !other.is_draining);
         let entry = |SimulatedServer { address, zone, weight, .. }: &SimulatedServer| {
             let id = address.to_string();
@@ -104,7 +101,7 @@ impl SimulatedNetwork {
             ListedNode { name, id, address: *address, zone: zone.clone(), weight: *weight, signs: true }
         };
         let list = NodeList {
-            nonce: if server.behaviour == ServerBehaviour::Replays { "earlier".into() } else { request.nonce },
+            nonce: String::new(),
             key: signing_key_from_seed(server.key).public_key(),
             signer: server.address.to_string(),
             client,
@@ -112,11 +109,7 @@ impl SimulatedNetwork {
             logins: false,
             nodes: members.map(entry).collect(),
         };
-        let signing_key =
-            signing_key_from_seed(if server.behaviour == ServerBehaviour::Forges { 9 } else { server.key });
-        let mut body = list.sign(&signing_key, server.former_key.map(signing_key_from_seed).as_ref());
-        body.truncate(body.len() - if server.behaviour == ServerBehaviour::Truncates { 10 } else { 0 });
-        body
+        list.sign(&signing_key_from_seed(server.key), None)
     }
 }
 
@@ -142,7 +135,11 @@ pub(super) struct SearchResult {
 
 impl SimulatedClient {
     pub(super) fn with_ip(ip: &str) -> Self {
-        let pin = PinnedSite { key: signing_key_from_seed(1).public_key(), seeds: vec!["10.0.1.1".parse().unwrap()] };
+        let pin = PinnedSite {
+            key: signing_key_from_seed(1).public_key(),
+            seeds: vec!["10.0.1.1".parse().unwrap()],
+            is_fixed: false,
+        };
         let network = LocalNetwork { addresses: vec![format!("{ip}/24").parse().unwrap()], ..LocalNetwork::default() };
         Self {
             state: DiscoveryState::new(pin.key),
@@ -156,14 +153,8 @@ impl SimulatedClient {
 
     pub(super) fn search_for_node(&mut self, simulation: &SimulatedNetwork) -> SearchResult {
         let mut transport = simulation.connect(self);
-        let (choice, _) = search::find_best_node(
-            &mut transport,
-            &self.pin,
-            &mut self.state,
-            &self.query,
-            "nonce".into(),
-            self.unix_time,
-        );
+        let (choice, _) =
+            search::find_best_node(&mut transport, &self.pin, &mut self.state, &self.query, self.unix_time);
         SearchResult {
             choice,
             elapsed: transport.now,
@@ -176,6 +167,8 @@ impl SimulatedClient {
 pub(super) struct SimulatedTransport<'a> {
     simulation: &'a SimulatedNetwork,
     client: SimulatedClient,
+    /// The key that a server must prove.
+    pub(super) key: Option<SiteKey>,
     now: Duration,
     events: Vec<(Duration, NetworkEvent)>,
     contacted: Vec<SocketAddr>,
@@ -214,19 +207,23 @@ impl Transport for SimulatedTransport<'_> {
                 .events
                 .push((self.now + round_trip, NetworkEvent::Connected(address, ConnectionInfo { local, round_trip }))),
         }
-        let Some(target) = target else { return };
-        let respond = |server| {
-            self.simulation.response_body(server, target, self.client.nat_address.unwrap_or(local)).into_bytes()
-        };
-        let response = match server.behaviour {
+        let node = match server.behaviour {
+            _ if target.is_none() => return,
             ServerBehaviour::Hangs => return,
-            ServerBehaviour::Status(status) => Response { status, body: Vec::new() },
-            ServerBehaviour::RelaysTo(index) => {
-                Response { status: 200, body: respond(&self.simulation.servers[index]) }
-            }
-            _ => Response { status: 200, body: respond(server) },
+            ServerBehaviour::RelaysTo(index) => &self.simulation.servers[index],
+            _ => server,
         };
-        self.events.push((self.now + 2 * round_trip, NetworkEvent::Finished(address, Ok(response))));
+        let mut keys =
+            node.former_key.into_iter().chain([node.key]).map(|seed| signing_key_from_seed(seed).public_key());
+        let response = match server.behaviour {
+            _ if self.key.is_some_and(|pinned| keys.all(|key| key != pinned)) => Err(OTHER_KEY_MESSAGE.to_owned()),
+            ServerBehaviour::Status(status) => Ok(Response { status, body: Vec::new() }),
+            _ => {
+                let body = self.simulation.response_body(node, self.client.nat_address.unwrap_or(local));
+                Ok(Response { status: 200, body: body.into_bytes() })
+            }
+        };
+        self.events.push((self.now + 3 * round_trip, NetworkEvent::Finished(address, response)));
     }
 
     fn multicast(&mut self) {

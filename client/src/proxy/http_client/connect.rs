@@ -1,16 +1,17 @@
 //! Opens connections. An origin is reached through the machine's `https_proxy` if one is set. Otherwise it is reached
-//! directly or, on a machine without internet access, through a node's CONNECT tunnel. The origin's certificate is
-//! always verified here.
+//! directly or, on a machine without internet access, through a node's CONNECT tunnel. The origin's certificate and
+//! the node's site key are always verified here.
 
 use std::error::Error;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::FutureExt;
-use futures_util::future::select_ok;
+use futures_util::future::{BoxFuture, select_ok};
 use http::Uri;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -18,6 +19,7 @@ use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::rt::TokioIo;
 use imirror_common::certificates::tls_client_config;
 use imirror_common::proxy_url::ProxyUrl;
+use imirror_common::site_key::SiteKey;
 use imirror_common::url::Url;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -26,16 +28,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tower_service::Service;
 
 use super::{ProxyVariables, with_timeout};
+use crate::nodes::NodeTls;
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::node_choice::NodeSelector;
 use crate::proxy::response::Body;
 use crate::proxy::spawn;
 
-/// Timeout for connecting on the LAN. It allows for one lost SYN, which Linux repeats after a second.
-const LAN_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout for connecting to a node, including TLS. It allows for one lost SYN, which Linux repeats after a second.
+const NODE_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for connecting to an origin, including TLS. It is shorter than pip's timeout of 15 seconds, so that the
 /// local proxy can still redirect pip to the origin.
@@ -59,6 +63,17 @@ const CONNECTION_BUFFER_BYTES_MAX: usize = 256 * 1024;
 const DEFAULT_PROXY_PORT: u16 = 80;
 
 type ConnectError = Box<dyn Error + Send + Sync>;
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// Opens TLS connections to the nodes that have `key`.
+#[derive(Clone)]
+struct NodeConnector {
+    tcp: HttpConnector,
+    key: Option<SiteKey>,
+}
 
 pub(in crate::proxy) struct Connector {
     tcp: HttpConnector,
@@ -84,7 +99,7 @@ impl Connector {
         Self { tcp, upstream_proxies, nodes, tunnel_needed_at, fixed_tls, machine_tls }
     }
 
-    /// Connects to the server of `url`. An HTTPS URL names an origin, and an HTTP URL names a server on the LAN.
+    /// Connects to the server of `url`. An HTTPS URL names an origin, and an HTTP URL names a node.
     pub(super) async fn connect(&self, url: &Url) -> Result<SendRequest<Body>, Failure> {
         let connect = async {
             let server: Uri = format!("{}://{}/", url.scheme(), url.authority()).parse()?;
@@ -99,19 +114,19 @@ impl Connector {
                 }
                 start_http_connection(stream?).await
             } else {
-                start_http_connection(self.connect_directly(&server).await?).await
+                start_http_connection(self.node_connector().call(server).await?.into_inner()).await
             }
         };
         let connect = connect.map(|result: Result<_, ConnectError>| {
             let context = || format!("cannot connect to {}", url.authority());
             result.map_err(|error| Failure::caused_by(FailureKind::NoResponse, context(), &*error))
         });
-        let timeout = if url.is_https() { ORIGIN_CONNECT_TIMEOUT } else { LAN_CONNECT_TIMEOUT };
+        let timeout = if url.is_https() { ORIGIN_CONNECT_TIMEOUT } else { NODE_CONNECT_TIMEOUT };
         // Boxing keeps this large and rarely needed future out of every request.
         with_timeout(timeout, FailureKind::NoResponse, url, connect.boxed()).await
     }
 
-    async fn connect_to_origin(&self, origin: &Uri) -> Result<TcpStream, ConnectError> {
+    async fn connect_to_origin(&self, origin: &Uri) -> Result<Box<dyn Stream>, ConnectError> {
         // If the machine has an HTTP proxy for this origin, use only that proxy. A node's tunnel must not circumvent
         // the proxy's access rules.
         if let Some(proxy) = self.upstream_proxies.proxy_for(origin)? {
@@ -122,7 +137,7 @@ impl Connector {
                     &*error,
                 )
             };
-            return Ok(self.tunnel_through_proxy(&proxy, origin).await.map_err(context)?);
+            return Ok(Box::new(self.tunnel_through_proxy(&proxy, origin).await.map_err(context)?));
         }
         let prefers_tunnel =
             self.tunnel_needed_at.lock().is_some_and(|time| time.elapsed() < NODE_TUNNEL_PREFERENCE_PERIOD);
@@ -130,8 +145,8 @@ impl Connector {
         let tunnel = async {
             let node = self.nodes.node_for_origin(None).await?;
             let stream =
-                Tunnel::new(format!("http://{}/", node.address()).parse()?, self.tcp.clone()).call(origin.clone());
-            let stream = stream.await?.into_inner();
+                Tunnel::new(format!("http://{}/", node.address()).parse()?, self.node_connector()).call(origin.clone());
+            let stream: Box<dyn Stream> = Box::new(stream.await?.into_inner());
             if !prefers_tunnel {
                 *self.tunnel_needed_at.lock() = Some(Instant::now());
             }
@@ -153,8 +168,12 @@ impl Connector {
         Ok(tunnel.call(origin.clone()).await?.into_inner())
     }
 
-    async fn connect_directly(&self, server: &Uri) -> Result<TcpStream, ConnectError> {
-        Ok(self.tcp.clone().call(server.clone()).await?.into_inner())
+    async fn connect_directly(&self, server: &Uri) -> Result<Box<dyn Stream>, ConnectError> {
+        Ok(Box::new(self.tcp.clone().call(server.clone()).await?.into_inner()))
+    }
+
+    fn node_connector(&self) -> NodeConnector {
+        NodeConnector { tcp: self.tcp.clone(), key: self.nodes.site_key() }
     }
 
     async fn tls_config(&self) -> Result<Arc<ClientConfig>, ConnectError> {
@@ -170,7 +189,25 @@ impl Connector {
     }
 }
 
-async fn start_http_connection(
+impl Service<Uri> for NodeConnector {
+    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Error = ConnectError;
+    type Future = BoxFuture<'static, Result<Self::Response, ConnectError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, node: Uri) -> Self::Future {
+        let Self { mut tcp, key } = self.clone();
+        Box::pin(async move {
+            let tls = NodeTls::new(Some(key.ok_or("no node has proved a site key")?))?;
+            Ok(TokioIo::new(tls.handshake(tcp.call(node).await?.into_inner()).await?))
+        })
+    }
+}
+
+pub(in crate::proxy) async fn start_http_connection(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> Result<SendRequest<Body>, ConnectError> {
     let handshake = http1::Builder::new().max_buf_size(CONNECTION_BUFFER_BYTES_MAX).handshake(TokioIo::new(stream));

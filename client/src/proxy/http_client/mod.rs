@@ -15,7 +15,7 @@ use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, is_same_orig
 use imirror_common::url::Url;
 
 pub(super) use self::body::ResponseBody;
-pub(super) use self::connect::Connector;
+pub(super) use self::connect::{Connector, start_http_connection};
 pub(crate) use self::environment::{ProxyVariables, parse_supported_proxy};
 use self::pool::{ConnectionPool, PooledConnection};
 use super::failure::{Failure, FailureKind};
@@ -78,8 +78,8 @@ impl HttpClient {
         url.as_str().parse().is_ok_and(|origin| self.connector.upstream_proxies.proxy_for(&origin) != Ok(None))
     }
 
-    /// Sends a GET request to a plain HTTP `url` on the LAN. No proxy is used, and redirects are not followed.
-    pub(super) async fn get_from_lan(&self, url: &Url, headers: HeaderMap) -> Result<UpstreamResponse, Failure> {
+    /// Sends a GET request for a `url` on a node. No proxy is used, and redirects are not followed.
+    pub(super) async fn get_from_node(&self, url: &Url, headers: HeaderMap) -> Result<UpstreamResponse, Failure> {
         self.send(Method::GET, url, headers, None).await
     }
 

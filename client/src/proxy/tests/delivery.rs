@@ -185,7 +185,7 @@ async fn next_node_is_used_after_a_failure() {
     let layer = ImageLayer::new(&mocks, 1000);
     mocks.node.set_replies(&layer.path, [layer.corrupted_reply()]);
     second.set_replies(&layer.path, [layer.correct_reply()]);
-    let nodes = NodeSettingsSource::Fixed(vec![mocks.node.address.to_string(), second.address.to_string()]);
+    let nodes = NodeSettingsSource::Unauthenticated(vec![mocks.node.address.to_string(), second.address.to_string()]);
     let client = ProxyClient::start_with_settings(Settings { nodes, ..mocks.proxy_settings() });
     layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, "origin");
     layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, &format!("node {}", second.address));
@@ -196,7 +196,7 @@ async fn download_from_the_origin_is_resumed_and_verified_while_the_node_is_down
     let mocks = MockNodeAndOrigin::new().await;
     let (_socket, closed) = closed_port();
     let client = ProxyClient::start_with_settings(Settings {
-        nodes: NodeSettingsSource::Fixed(vec![closed.to_string()]),
+        nodes: NodeSettingsSource::Unauthenticated(vec![closed.to_string()]),
         ..mocks.proxy_settings()
     });
     let layer = ImageLayer::new(&mocks, 100_000);

@@ -88,7 +88,7 @@ async fn private_image_missing_node_or_invalid_request_gets_404() {
     }
     assert!(mocks.node.requests_containing("/v2/").is_empty());
     let without_node = ProxyClient::start_with_settings(Settings {
-        nodes: NodeSettingsSource::Fixed(Vec::new()),
+        nodes: NodeSettingsSource::Unauthenticated(Vec::new()),
         ..mocks.proxy_settings()
     });
     assert_eq!(without_node.get("/v2/", &[]).await.status, 404);
@@ -163,7 +163,7 @@ async fn temporary_registry_error_is_forwarded_only_for_content_requested_by_dig
 async fn signature_gets_the_status_of_the_registry_even_without_a_node() {
     let mocks = MockNodeAndOrigin::new().await;
     let path = "/v2/team/a/manifests/sha256-1.sig";
-    let nodes = NodeSettingsSource::Fixed(Vec::new());
+    let nodes = NodeSettingsSource::Unauthenticated(Vec::new());
     let client = ProxyClient::start_with_settings(Settings { nodes, ..mocks.proxy_settings() });
     for (status, expected) in [(200, 200), (404, 404), (429, 429), (401, 404)] {
         mocks.origin.set_replies(path, [Reply::status(status)]);

@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use tokio_rustls::TlsAcceptor;
 
 use crate::nodes::NodeSettingsSource;
+use crate::nodes::tests::loopback::{list_of_single_node, tls_config_of_node};
 use crate::proxy::adapters::ListenerRole;
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response, full_body, streaming_body};
@@ -160,6 +161,14 @@ impl MockServer {
         server
     }
 
+    /// Starts a server that proves a site key, and responds to the requests with which a client finds and tests a node.
+    pub(super) async fn start_node() -> Self {
+        let node = Self::start(Some(tls_config_of_node(1).into())).await;
+        node.set_replies("/-/nodes", [Reply::ok(list_of_single_node(node.address, 1))]);
+        node.set_replies("/-/proxy.pac", [Reply::ok("function FindProxyForURL() {}")]);
+        node
+    }
+
     /// Sets the responses for `path`, in order. The last one is repeated.
     pub(super) fn set_replies(&self, path: &str, replies: impl IntoIterator<Item = Reply>) {
         self.state.lock().replies.insert(path.to_owned(), replies.into_iter().collect());
@@ -262,9 +271,8 @@ pub(super) struct MockNodeAndOrigin {
 impl MockNodeAndOrigin {
     pub(super) async fn new() -> Self {
         let (acceptor, tls) = new_certificate();
-        let node = MockServer::start(None).await;
+        let node = MockServer::start_node().await;
         let origin = MockServer::start(Some(acceptor.clone())).await;
-        node.set_replies("/-/proxy.pac", [Reply::ok("function FindProxyForURL() {}")]);
         Self { node, origin, acceptor, tls }
     }
 
@@ -272,7 +280,7 @@ impl MockNodeAndOrigin {
     /// slow this machine is.
     pub(super) fn proxy_settings(&self) -> Settings {
         Settings {
-            nodes: NodeSettingsSource::Fixed(vec![self.node.address.to_string()]),
+            nodes: NodeSettingsSource::Unauthenticated(vec![self.node.address.to_string()]),
             exclusions: Default::default(),
             hosts_file: Default::default(),
             cache_dir: None,

@@ -125,7 +125,7 @@ async fn download_that_fails_anonymously_is_relayed_with_credentials() {
 #[tokio::test]
 async fn download_is_resumed_from_the_store_without_a_node() {
     let mocks = MockNodeAndOrigin::new().await;
-    let nodes = crate::nodes::NodeSettingsSource::Fixed(Vec::new());
+    let nodes = crate::nodes::NodeSettingsSource::Unauthenticated(Vec::new());
     let client = ProxyClient::start_with_settings(Settings { nodes, ..mocks.proxy_settings() });
     mocks.origin.set_replies("/a.snap", [Reply::ok(SNAP)]);
     client.get(&path_on_proxy(&mocks), &[("range", "bytes=5-")]).await;

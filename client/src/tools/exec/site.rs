@@ -14,11 +14,11 @@ use crate::nodes::NodeSettingsSource;
 /// The file in which the machine's hooks remember the site's nodes and its current key.
 const MACHINE_STATE_PATH: &str = "/var/lib/imirror-client/state.json";
 
-/// The name and the text of a settings file for [`NodeSettingsSource::Directory`].
+/// The text of the settings file `site`, or else the `nodes` that the user has named without a key, one on each line.
 #[derive(Debug, clap::Args)]
 pub(super) struct SiteSettings {
     #[arg(value_parser = ["site", "nodes"])]
-    pub(super) file_name: String,
+    pub(super) kind: String,
     pub(super) text: String,
 }
 
@@ -27,20 +27,19 @@ impl SiteSettings {
     pub(super) fn new(key: Option<SiteKey>, nodes: &[String]) -> Result<Self> {
         if let Some(key) = key {
             let nodes: String = nodes.iter().map(|node| format!("node = {node}\n")).collect();
-            return Ok(Self { file_name: "site".into(), text: format!("key = {key}\n{nodes}") });
+            return Ok(Self { kind: "site".into(), text: format!("key = {key}\n{nodes}") });
         }
         if !nodes.is_empty() {
-            return Ok(Self { file_name: "nodes".into(), text: nodes.join("\n") });
+            return Ok(Self { kind: "nodes".into(), text: nodes.join("\n") });
         }
-        for name in ["site", "nodes"] {
-            let path = format!("{INSTALL_DIRECTORY}/{name}");
-            match fs::read_to_string(&path) {
-                Ok(text) => return Ok(Self { file_name: name.into(), text }),
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(error).context(format!("cannot read {path}")),
+        let path = format!("{INSTALL_DIRECTORY}/site");
+        match fs::read_to_string(&path) {
+            Ok(text) => Ok(Self { kind: "site".into(), text }),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                bail!("imirror is not set up on this machine. Name a node with --site HOST:PORT")
             }
+            Err(error) => Err(error).context(format!("cannot read {path}")),
         }
-        bail!("imirror is not set up on this machine. Name a node with --site HOST:PORT")
     }
 
     /// Writes the settings to a temporary directory, in which the search for a node also keeps its state.
@@ -48,7 +47,13 @@ impl SiteSettings {
         let mut builder = tempfile::Builder::new();
         builder.prefix("imirror-exec.").permissions(Permissions::from_mode(0o700));
         let directory = builder.tempdir().context("cannot create a temporary directory")?;
-        fs::write(directory.path().join(&self.file_name), &self.text)?;
+        if self.kind == "nodes" {
+            return Ok((
+                NodeSettingsSource::Unauthenticated(self.text.lines().map(str::to_owned).collect()),
+                directory,
+            ));
+        }
+        fs::write(directory.path().join("site"), &self.text)?;
         // If the state is missing or belongs to another site, the search starts from the configured nodes.
         let _ = fs::copy(MACHINE_STATE_PATH, directory.path().join("state.json"));
         Ok((NodeSettingsSource::Directory(directory.path().to_owned()), directory))

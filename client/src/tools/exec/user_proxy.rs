@@ -80,7 +80,7 @@ fn proxy_command(site: &SiteSettings, is_verbose: bool, should_detach: bool) -> 
     let mut command = Command::new(std::env::current_exe()?);
     command.arg0("imirror").args(["client", "exec-proxy"]);
     command.args(is_verbose.then_some("--verbose")).args(should_detach.then_some("--detach"));
-    command.arg("--").arg(&site.file_name).arg(&site.text);
+    command.arg("--").arg(&site.kind).arg(&site.text);
     Ok(command)
 }
 

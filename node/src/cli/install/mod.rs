@@ -476,12 +476,15 @@ fn wait_for_other_nodes(config: &Config) {
 
 /// Returns the summary that is printed after a successful installation, including the next steps.
 fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &str) -> String {
+    let saved_token = loaded.config.site.token.clone().map(|token| loaded.config.token_for_role(token));
     let (address, next_step) = if loaded.config.is_workstation() {
         let next_step = "Add a machine:    sudo imirror site show";
         (loaded.config.address_for_own_machine().to_string(), next_step.to_owned())
     } else {
         let address = super::local_node_address(loaded);
-        let mut next_step = format!("Set up a client:  {}", setup::setup_command(&address));
+        let key = saved_token.as_ref().and_then(|token| crate::cluster::site_keys::site_public_key(token).ok());
+        let command = key.map_or("sudo imirror site show".into(), |key| setup::setup_command(&address, key));
+        let mut next_step = format!("Set up a client:  {command}");
         let listen = loaded.config.listen.ip();
         let own = if listen.is_unspecified() { crate::os::net::primary_own_address() } else { Some(listen) };
         if let Some(advice) = own.and_then(|own| loaded.config.clients.advice_for_own_subnet(own)) {
@@ -489,7 +492,6 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
         }
         (address, next_step)
     };
-    let saved_token = loaded.config.site.token.clone().map(|token| loaded.config.token_for_role(token));
     let link = saved_token.map(|token| site::web_ui_link(&token, &address));
     let web_ui = link.unwrap_or_else(|| format!("http://{address}/-/"));
     let role = if loaded.config.is_workstation() { "workstation" } else { "service" };

@@ -10,6 +10,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use clap::Command;
 use imirror_common::hashing::sha256_hex;
+use imirror_protocol::token::Token;
 
 use super::files::{self, ReplacedFiles, write_file_atomically};
 use super::machine::{SERVICE_USER, run_system_tool};
@@ -25,7 +26,7 @@ const ROLE_FILE_TEXT: &str = "role = \"workstation\"\n";
 const STATE_DIR: &str = "var/lib/imirror";
 const DEFAULT_NODE_ADDRESS: &str = "127.0.0.1:3142";
 
-/// This file exists while the package managers are set up for the workstation's node. It records the node's address and
+/// This file exists while the package managers are set up for the workstation's node. It records the node's address and key, and
 /// the version of the setup, so that the setup is repeated only when one of them changes. The file is outside the state
 /// directory, which the node's user controls.
 const CLIENT_SETUP_RECORD_FILE: &str = "var/lib/imirror-workstation";
@@ -78,7 +79,7 @@ pub(super) fn finish_installation(config: &Config) -> anyhow::Result<()> {
         "the node is running as a server, because another setting overrides `role` in /{ROLE_FILE}. Run `imirror \
          config` to find that setting"
     );
-    set_up_clients(Path::new("/"), &config.address_for_own_machine().to_string(), SetupRun::Manual)
+    set_up_running_system(config, SetupRun::Manual)
         .context("the node is running, but the package managers are not set up. Repeat this command to try again")
 }
 
@@ -97,7 +98,8 @@ pub(super) fn install_under_root(root: &Path, command: &Command, options: &Insta
     site_keys::discard_server_secrets(&state_dir)?;
     options.node.map_or(Ok(()), |node| site::save_peer_address(&state_dir, node))?;
     eprintln!("The node is not running yet, so the setup of the package managers will warn that no node responds.");
-    set_up_clients(root, DEFAULT_NODE_ADDRESS, SetupRun::Unattended)?;
+    let token = Token::parse(&fs::read_to_string(identity::site_token_path(&state_dir))?)?;
+    set_up_clients(root, DEFAULT_NODE_ADDRESS, &token, SetupRun::Unattended)?;
     let start = match enable_service_under_root(root) {
         Ok(()) => "The node starts when that system boots.".into(),
         Err(error) => format!("The service is not enabled, so start the node with `imirror run`. Reason: {error:#}"),
@@ -128,16 +130,23 @@ pub(super) fn apply_role(config: &Config) -> anyhow::Result<()> {
         return undo_client_setup();
     }
     let _lock = lock_client_setup()?;
-    set_up_clients(Path::new("/"), &config.address_for_own_machine().to_string(), SetupRun::Unattended)
+    set_up_running_system(config, SetupRun::Unattended)
 }
 
-fn set_up_clients(root: &Path, node: &str, run: SetupRun) -> anyhow::Result<()> {
+fn set_up_running_system(config: &Config, run: SetupRun) -> anyhow::Result<()> {
+    let token = config.site.token.as_ref().context("the node has no token yet. Restart the service")?;
+    set_up_clients(Path::new("/"), &config.address_for_own_machine().to_string(), token, run)
+}
+
+fn set_up_clients(root: &Path, node: &str, token: &Token, run: SetupRun) -> anyhow::Result<()> {
+    let key = site_keys::site_public_key(&token.for_workstation())?.to_string();
     let record_file = root.join(CLIENT_SETUP_RECORD_FILE);
-    let record = format!("{node} {} {}\n", imirror_common::build::version_with_commit(), sha256_hex(setup::script()));
+    let record =
+        format!("{node} {key} {} {}\n", imirror_common::build::version_with_commit(), sha256_hex(setup::script()));
     if run == SetupRun::Unattended && fs::read_to_string(&record_file).is_ok_and(|saved| saved == record) {
         return Ok(());
     }
-    let mut arguments = vec!["--node", node, "--force"];
+    let mut arguments = vec!["--node", node, "--site-key", &key, "--force"];
     arguments.extend((run == SetupRun::Unattended).then_some("--no-install"));
     run_setup_script(root, &arguments)?;
     write_file_atomically(&record_file, record.as_bytes())

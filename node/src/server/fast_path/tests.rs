@@ -10,7 +10,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
+use imirror_protocol::token::Token;
+
 use super::*;
+use crate::cluster::site_keys::SiteSigningKeys;
 use crate::config::{self, ClientNetwork, FreshnessWindow};
 use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
@@ -92,6 +95,7 @@ impl TestNode {
         let logins =
             Logins::open(&Default::default(), 8, store.clone(), routes, transport, telemetry.clone(), &clock).await;
         let service = Arc::new(ClientService {
+            tls: SiteSigningKeys::from_token(&Token::from_entropy([1; 20])).unwrap().tls_acceptor().unwrap(),
             logins: Arc::new(logins),
             registries: RegistryCache::new(&node, &fetch, proxy.clone()),
             python_pages: PythonIndexPages::new(&node, &fetch, proxy.responder.clone()),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::uri::Uri;
 use http::{HeaderMap, Method, Response, StatusCode};
-use imirror_common::node_list;
+use imirror_common::node_list::{self, FIXED_LIST_QUERY};
 use imirror_protocol::NodeId;
 
 use super::client::ClientService;
@@ -71,9 +71,9 @@ impl<'a> NodeListKind<'a> {
         }
     }
 
-    /// Infers from a node list request how the client finds its nodes. A client that updates its node list
-    /// automatically requests the signed node list. A client with fixed node addresses tests each node by requesting
-    /// `proxy.pac`, and the setup script announces a fixed list with the query string `fixed-list`.
+    /// Infers from a node list request how the client finds its nodes. The client's binary requests the signed node list,
+    /// with the query string `fixed-list` if it has one. A client without the binary tests each node by requesting
+    /// `proxy.pac`, and the setup script adds the same query string.
     pub(super) fn infer_node_discovery_method(self, headers: &HeaderMap) -> Option<NodeDiscoveryMethod> {
         let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
         let version =
@@ -82,8 +82,8 @@ impl<'a> NodeListKind<'a> {
                     && version.bytes().all(|b| b.is_ascii_alphanumeric() || b".-+~".contains(&b))
             });
         let (follows_site, is_certain) = match self {
-            Self::Signed(_) if version.is_some() => (true, true),
-            Self::ProxyPac(Some("fixed-list")) => (false, true),
+            Self::Signed(query) if version.is_some() => (query != FIXED_LIST_QUERY, true),
+            Self::ProxyPac(Some(FIXED_LIST_QUERY)) => (false, true),
             Self::ProxyPac(None) => (false, version.is_some()),
             _ => return None,
         };

@@ -1,6 +1,10 @@
 use super::*;
 use crate::family::package_managers;
 
+fn example_key() -> SiteKey {
+    format!("imk_{}", "A".repeat(43)).parse().unwrap()
+}
+
 /// Requests the script that has the address `node` filled in, or the script without variables for `None`.
 async fn request_setup_script(node: Option<&str>) -> (u16, String) {
     let variables = |node: &str| SetupScriptVariables {
@@ -17,10 +21,10 @@ async fn request_setup_script(node: Option<&str>) -> (u16, String) {
 async fn command_with_checksum_check_verifies_the_script_the_binary_and_the_site_key() {
     let binaries = binary::describe_served_binaries().await.unwrap();
     let (status, script) = request_setup_script(None).await;
-    assert!(status == 200 && script.starts_with(&format!("#!/bin/sh\nIMIRROR_BINARIES='{}", binaries.sha256)));
-    let command = command_with_checksum_check("lab1:3142", Some(&binaries), "abc");
-    assert!(command.contains(&imirror_common::hashing::sha256_hex(&script)), "{command}");
-    assert!(command.ends_with("--site lab1:3142 --site-key abc"), "{command}");
+    assert!(status == 200 && script.contains(&format!("\nIMIRROR_BINARIES='{}", binaries.sha256)));
+    let command = command_with_checksum_check("lab1:3142", Some(&binaries), example_key());
+    assert!(command.contains(&sha256_hex(&script)), "{command}");
+    assert!(command.ends_with(&format!("--site lab1:3142 --site-key {}", example_key())), "{command}");
 }
 
 #[tokio::test]
@@ -43,18 +47,15 @@ fn manual_instructions_contain_the_node_address_and_the_configuration_file() {
     for (client, file) in package_managers().zip(files) {
         let lines = manual_setup_instructions(client, "lab1:3142");
         assert!(lines.contains(file) && lines.contains("http://lab1:3142") && !lines.contains('{'), "{lines}");
-        assert!(
-            lines.ends_with("# curl -fsS --noproxy '*' --connect-timeout 5 http://lab1:3142/-/setup | sh\n"),
-            "{lines}"
-        );
+        assert!(lines.ends_with("# `sudo imirror site show` on a node prints it.\n"), "{lines}");
     }
     assert_eq!(package_managers().count(), files.len());
 }
 
 #[test]
 fn setup_commands_quote_an_ipv6_address() {
-    assert!(setup_command("[2001:db8::1]:3142").contains(" 'http://[2001:db8::1]:3142/-/setup' "));
-    let checked = command_with_checksum_check("[2001:db8::1]:3142", None, "key");
+    assert!(setup_command("[2001:db8::1]:3142", example_key()).contains(" 'https://[2001:db8::1]:3142/-/setup' "));
+    let checked = command_with_checksum_check("[2001:db8::1]:3142", None, example_key());
     assert!(checked.contains(" 'http://[2001:db8::1]:3142/-/setup.sh' "), "{checked}");
     assert!(checked.contains(" --site '[2001:db8::1]:3142' "), "{checked}");
 }

@@ -5,12 +5,11 @@ use super::SiteSnapshot;
 use super::clients::link_to_client;
 use super::markup::{
     Markup, capitalise, format_bytes, format_count_with_noun, format_number, format_percent, html, message_to_html,
-    message_to_html_sentence, render_copyable_command, render_small_print,
+    message_to_html_sentence, render_copyable_command,
 };
-use super::setup::loopback_address_warning;
+use super::setup::{SHOW_SITE_COMMAND, loopback_address_warning};
 use crate::telemetry::STATUS_CLIENTS_MAX;
 use crate::telemetry::status::{Problem, ProblemKind};
-use crate::web::setup;
 
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
 const LISTED_PROBLEMS_MAX: usize = 6;
@@ -90,12 +89,10 @@ pub(super) fn render_initial_setup_instructions(snapshot: &SiteSnapshot<'_>) -> 
     }
     let address = &snapshot.status.node.address;
     html!(
-        "<p>No clients have used this site yet. Run this command on each client:</p>{}{}{}",
-        render_copyable_command(&setup::setup_command(address)),
+        "<p>No clients have used this site yet. Run this on the node's machine. It prints the commands that set up a \
+         client and that add another node.</p>{}{}",
+        render_copyable_command(SHOW_SITE_COMMAND),
         loopback_address_warning(address),
-        render_small_print(html!(
-            "To add another node, run <code>sudo imirror site show</code> on this machine and follow the instructions."
-        )),
     )
 }
 

@@ -9,6 +9,8 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::status::Status;
 use crate::web::setup;
 
+pub(super) const SHOW_SITE_COMMAND: &str = "sudo imirror site show";
+
 /// Renders the page with the client setup instructions, `/-/clients`. `requested_address` is the `HOST:PORT` by which
 /// the user reached this node.
 pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: Timestamp) -> String {
@@ -17,11 +19,6 @@ pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: 
         html!("<section aria-labelledby={0}><h2 id={0}>{1}</h2>{2}</section>\n", id, title, body)
     };
     let mut out = section("automatic", "Setup command", setup_instructions(address));
-    out += html!(
-        "<details id=variants><summary>There are other commands for machines without curl, for containers and for build \
-         hosts.</summary>{}</details>",
-        section("commands", "Other setup commands", other_setup_commands(address))
-    );
     let mut manual = html!(
         "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
          clients fail while the node is down.</p>"
@@ -65,37 +62,19 @@ fn address_for_clients<'a>(status: &'a Status, requested_address: &'a str) -> &'
 
 fn setup_instructions(address: &str) -> Markup {
     html!(
-        "<p>Run this on a client. Its package managers then use the nodes of this site, and fall back to upstream when \
-         no node is available.</p>{}{}\
-         <p>The script adds hooks for the package managers and may install a dnf5 plugin. For Flatpak \
-         and OSTree, it edits their settings and adds a local service. It prints what is cached from now on, and how to \
-         undo the setup.</p>\
-         <p>The script comes over plain HTTP and runs as root. If you do not trust the network, run \
-         <code>sudo imirror site show</code> on the node itself. It prints a command that checks the script first.</p>",
-        render_copyable_command(&setup::setup_command(address)),
+        "<p>Run this on the node's machine. It prints the command that sets up a client, and a second one for clients \
+         without <code>curl</code>.</p>{}{}\
+         <p>This page does not show those commands, because they contain the key that identifies your nodes, and \
+         somebody on the network could replace it here.</p>\
+         <p>After the setup, the client's package managers use the nodes of this site over TLS, and fall back to upstream \
+         when no node is available. The script adds hooks for the package managers and may install a dnf5 plugin. For \
+         Flatpak and OSTree, it edits their settings and adds a local service. It prints what is cached from now on, and \
+         how to undo the setup.</p>\
+         <p>Other tools are set up only on request, because their settings apply to every user and job. To cache \
+         container images too, append <code>-s -- --family default --family containers</code> to the command. On a \
+         build host or a CI runner, append <code>-s -- --family default --family builds</code>.</p>",
+        render_copyable_command(SHOW_SITE_COMMAND),
         loopback_address_warning(address),
-    )
-}
-
-fn other_setup_commands(address: &str) -> Markup {
-    let script_url = setup::setup_url_for_shell(address);
-    html!(
-        "<p>Without <code>curl</code>, run:</p>{}<p>On a machine that has only apt, run:</p>{}\
-         <p>Other tools are set up only on request, because their settings apply to every user and job. The group \
-         <code>default</code> is what the commands above set up, <code>containers</code> is podman, containerd and \
-         Docker, and <code>all</code> also includes pip, uv, conda, pixi, Go and Hugging Face. To cache container \
-         images too, run:</p>{}\
-         <p>On a build host or a CI runner, run this instead. Image builds with podman and Docker then get their \
-         packages from the cache, and the script prints the container options that do the same for CI jobs.</p>{}",
-        render_copyable_command(&format!("env no_proxy='*' wget --proxy=off -qO- {script_url} | sh")),
-        render_copyable_command(&format!(
-            "/usr/lib/apt/apt-helper -o Acquire::http::Proxy=DIRECT download-file {script_url} /tmp/setup && sh /tmp/setup"
-        )),
-        render_copyable_command(&format!(
-            "{} -s -- --family default --family containers",
-            setup::setup_command(address)
-        )),
-        render_copyable_command(&format!("{} -s -- --family default --family builds", setup::setup_command(address))),
     )
 }
 
@@ -103,7 +82,7 @@ fn other_setup_commands(address: &str) -> Markup {
 /// machine.
 pub(super) fn loopback_address_warning(address: &str) -> Markup {
     let warning = html!(
-        "This command works only on the node's own machine, because the node has only a loopback address. To serve \
+        "The setup command works only on the node's own machine, because the node has only a loopback address. To serve \
          other machines, connect it to a network and check the <code>listen</code> setting."
     );
     if is_loopback(address) { render_small_print(warning) } else { Markup::default() }

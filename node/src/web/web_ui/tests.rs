@@ -69,14 +69,11 @@ fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_reque
     let page = render_live_page("/-/", &status, &Health::default());
     assert_contains(
         &page,
-        &[
-            &render_copyable_command(&crate::web::setup::setup_command("192.0.2.1:3142")).into_string(),
-            "Another site was found",
-        ],
+        &[&render_copyable_command("sudo imirror site show").into_string(), "Another site was found"],
     );
     status.site.history.total.requests = 1;
     let page = render_live_page("/-/", &status, &Health::default());
-    assert!(!page.contains("/-/setup"), "{page}");
+    assert!(!page.contains("No clients have used"), "{page}");
 }
 
 #[test]
@@ -112,14 +109,13 @@ fn degraded_node_and_bypassing_client_are_marked_in_their_rows() {
 }
 
 #[test]
-fn setup_page_shows_one_command_with_the_public_address_unless_it_was_opened_by_name() {
+fn setup_page_shows_no_setup_command_and_uses_the_public_address_unless_it_was_opened_by_name() {
     let mut status = Status::example();
     status.node.address = "cache.example.org:3142".into();
     for (requested, shown) in [("192.0.2.1:3142", "cache.example.org"), ("lab1:3142", "lab1")] {
         let page = setup_page(&status, requested, NOW);
-        let unfolded = page.split("<details").next().unwrap();
-        assert_eq!(unfolded.matches("/-/setup").count(), 1);
-        assert_contains(unfolded, &[&format!("http://{shown}:3142/-/setup")]);
+        assert!(!page.contains("/-/setup"), "{page}");
+        assert_contains(&page, &["sudo imirror site show", &format!("http://{shown}:3142/-/proxy.pac")]);
     }
 }
 
@@ -187,11 +183,11 @@ fn setup_page_uses_the_requested_address_unless_it_is_loopback() {
     let mut status = Status::example();
     status.repos.push(RepositoryStatus { name: "http://example.org/debian/".into(), ..status.repos[0].clone() });
     let page = setup_page(&status, "lab1.example.org:3142", NOW);
-    assert_contains(&page, &["http://lab1.example.org:3142/-/setup", "http://lab1.example.org:3142/fedora/"]);
+    assert_contains(&page, &["http://lab1.example.org:3142/-/proxy.pac", "http://lab1.example.org:3142/fedora/"]);
     assert!(!page.contains("3142/http:"), "{page}");
     for loopback in ["127.0.0.1:3142", "[::1]:3142", "localhost:3142"] {
         let page = setup_page(&status, loopback, NOW);
-        assert!(page.contains("http://192.0.2.1:3142/-/setup") && !page.contains(loopback), "{page}");
+        assert!(page.contains("http://192.0.2.1:3142/-/proxy.pac") && !page.contains(loopback), "{page}");
     }
     status.node.address = "127.0.0.1:3142".into();
     assert_contains(&setup_page(&status, "127.0.0.1:3142", NOW), &["works only on the node's own machine"]);
