@@ -5,3 +5,4 @@
   roles:
     - role: imirror_client
       imirror_client_site: [cache.example.org:3142]
+      imirror_client_site_key: KEY

@@ -2,8 +2,8 @@
 # One or more nodes of the site, each as HOST:PORT. The machine learns the other nodes from them.
 imirror_client_site: []
 
-# The site's public key, which `imirror site show` prints. Without it, the machine trusts the site that responds at the
-# first setup.
+# The site's public key, which `imirror site show` prints. It authenticates the setup script and the nodes. With the
+# package and no key, the machine trusts the site that responds at the first setup.
 imirror_client_site_key: ""
 
 # The package managers, tools and groups to set up, such as [default, containers]. The groups are `default` (the package
@@ -23,7 +23,8 @@ imirror_client_package: ""
 # with it. The .rpm files that imirror's build scripts create are not signed.
 imirror_client_allow_unsigned_rpm: false
 
-# The SHA-256 of the setup script, which `imirror site show` prints. It changes whenever the node is upgraded.
+# For machines without curl, which cannot check the key when they download the setup script: the script's SHA-256, which
+# `imirror site show` prints. It changes whenever the node is upgraded.
 imirror_client_script_sha256: ""
 
 # Whether the role fails if no node responds. Turn this off for laptops and for images that are built elsewhere.
