@@ -81,9 +81,9 @@ check_site_forms() {
 
 check_service_name() {
   wait_for 'the Service' request /-/proxy.pac
-  { in_pod 0 imirror status && in_pod 0 imirror site show && request /-/ && request /-/clients; } >commands.log 2>&1
-  grep -o 'http://[^/ ]*/-/setup' commands.log | sort -u | diff - <(echo "http://$SERVICE/-/setup")
-  echo "Commands: they and the web UI name $SERVICE."
+  { in_pod 0 imirror status && in_pod 0 imirror site show; } >commands.log 2>&1
+  grep -o 'https://[^/ ]*/-/setup' commands.log | sort -u | diff - <(echo "https://$SERVICE/-/setup")
+  echo "Commands: they name $SERVICE."
 }
 
 # Runs three jobs at the same time, which must install this version of all packages.

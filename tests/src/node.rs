@@ -218,6 +218,13 @@ impl Node {
         self.address.to_string()
     }
 
+    /// Returns the setup command that the node has printed at its start.
+    pub fn setup_command(&self) -> String {
+        self.wait_for_log("/-/setup");
+        let log = self.log();
+        log.lines().rev().find_map(|line| line.split_once("run this on it: ")).unwrap().1.to_owned()
+    }
+
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }

@@ -7,23 +7,42 @@ use std::sync::{Arc, Mutex};
 /// A relay on the loopback address that records what its clients send. It runs until the test process exits.
 pub struct RecordingRelay {
     address: SocketAddr,
-    connections: Arc<Mutex<Vec<Vec<u8>>>>,
+    server: Arc<Mutex<SocketAddr>>,
+    connections: Arc<Mutex<Vec<Recording>>>,
 }
+
+type Recording = Arc<Mutex<Vec<u8>>>;
 
 impl RecordingRelay {
     pub fn start(server: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let relay = Self { address: listener.local_addr().unwrap(), connections: Arc::default() };
-        let connections = relay.connections.clone();
+        let address = listener.local_addr().unwrap();
+        let relay = Self { address, server: Arc::new(server.into()), connections: Arc::default() };
+        let (server, connections) = (relay.server.clone(), relay.connections.clone());
         std::thread::spawn(move || {
-            for (index, client) in listener.incoming().flatten().enumerate() {
-                let connections = connections.clone();
-                connections.lock().unwrap().push(Vec::new());
-                let record = move |bytes: &[u8]| connections.lock().unwrap()[index].extend(bytes);
+            for client in listener.incoming().flatten() {
+                let (server, recording) = (*server.lock().unwrap(), Recording::default());
+                connections.lock().unwrap().push(recording.clone());
+                let record = move |bytes: &[u8]| recording.lock().unwrap().extend(bytes);
                 std::thread::spawn(move || relay_connection(&client, &TcpStream::connect(server).unwrap(), record));
             }
         });
         relay
+    }
+
+    /// Sends new connections to another server.
+    pub fn set_server(&self, server: SocketAddr) {
+        *self.server.lock().unwrap() = server;
+    }
+
+    pub fn clear(&self) {
+        self.connections.lock().unwrap().clear();
+    }
+
+    /// Returns whether there have been connections, and each has begun with a TLS handshake.
+    pub fn has_seen_only_tls(&self) -> bool {
+        let texts = self.sent_text();
+        !texts.is_empty() && texts.iter().all(|text| text.is_empty() || text.starts_with("\x16\x03"))
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -32,7 +51,12 @@ impl RecordingRelay {
 
     /// Returns the text that has been sent to the server so far, for each connection.
     pub fn sent_text(&self) -> Vec<String> {
-        self.connections.lock().unwrap().iter().map(|bytes| String::from_utf8_lossy(bytes).into()).collect()
+        self.connections
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|bytes| String::from_utf8_lossy(&bytes.lock().unwrap()).into())
+            .collect()
     }
 }
 

@@ -19,10 +19,12 @@ stage_job_hooks() {
 }
 
 # Prints the `key =` line that this run has pinned. --status pins nothing, and reads the installed line.
+# Reads $action, $work.
 print_pinned_key() {
   if [ "$action" = status ]; then grep '^key' "$root$HERE/site"; else grep '^key' "$work/site"; fi
 } 2>/dev/null
 
+# Reads the variables of `print_pinned_key` and `print_job_nodes`.
 print_job_site() {
   print_pinned_key && say 'fixed = true' && print_job_nodes | sed 's/^/node = /'
 }

@@ -164,7 +164,7 @@ try_binary() { # FILE
   complaint=$(run_in_target "$1" --version 2>&1 </dev/null)
   case $?:$complaint in
     '0:imirror '*)
-      if "$1" client relay --help >/dev/null 2>&1 </dev/null; then
+      if "$1" client relay --help 2>/dev/null </dev/null | grep -q -e --owner; then
         binary=$1 no_binary=''
       else
         no_binary="$complaint is too old for these hooks"

@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use imirror_common::hashing::sha256_hex;
-
 use super::*;
 
 /// A script that stands in for the imirror binary. Its `pin` subcommand reports the word `right` as the site's public
@@ -13,7 +11,8 @@ use super::*;
 pub(super) const FAKE_BINARY: &str = r#"#!/bin/sh
 case $* in
   --version) echo 'imirror 1.0' ;;
-  *--help) ;;
+  *--help) echo --owner ;;
+  'client pin --key=right --fixed '*) printf 'key = right\nfixed = true\n' ;;
   'client pin --key=right '* | 'client pin 127'*) echo 'key = right' ;;
   'client pin '*) echo 'imirror: that node belongs to another site' >&2 && exit 1 ;;
   'client choose '*--explain) echo 'It is the nearest node.' ;;
@@ -39,7 +38,7 @@ impl FakeNodeServingBinary {
         let address = listener.local_addr().unwrap().to_string();
         let architecture = String::from_utf8(Command::new("uname").arg("-m").output().unwrap().stdout).unwrap();
         let checksums = format!("\nIMIRROR_BINARIES='00 vax\n{} {}'\n", sha256_hex(expected), architecture.trim());
-        let base_script = script().replacen('\n', &checksums, 1);
+        let base_script = with_own_checksum(&setup_script().replacen('\n', &checksums, 1));
         let script =
             format!("IMIRROR_SITE='{address}'\nIMIRROR_SITE_KEY=right\nIMIRROR_SOURCE='{address}'\n{base_script}");
         let served = served.to_vec();
@@ -189,7 +188,7 @@ fn system_with_musl_gets_the_binary_for_glibc_only_if_it_has_the_loader() {
     let machine = apt_machine();
     machine.write("usr/bin/ldd", b"musl");
     let (code, output) = node.run_setup_script(&machine, "");
-    assert!(code == 0 && output.contains("fixed list of nodes, because") && !output.contains("warning"), "{output}");
+    assert!(code == 0 && output.contains("HTTPS repositories bypass the cache"), "{output}");
     let (_, status) = node.run_setup_script(&machine, "--status");
     assert!(status.contains("fixed list") && !status.contains("without --node"), "{status}");
     machine.write("lib64/ld-linux-x86-64.so.2", b"");
@@ -223,7 +222,7 @@ fn failed_upgrade_keeps_the_installed_binary() {
 }
 
 #[test]
-fn wrong_site_key_changes_nothing_and_a_fixed_node_list_removes_the_pinned_key() {
+fn wrong_site_key_changes_nothing_and_a_fixed_node_list_is_pinned_too() {
     let node = FakeNodeServingBinary::start_with_valid_binary();
     let machine = apt_machine();
     let before = machine.snapshot_files();
@@ -233,10 +232,10 @@ fn wrong_site_key_changes_nothing_and_a_fixed_node_list_removes_the_pinned_key()
     // A setup run without `--site-key` must keep the site key that is already stored, and must not trust whichever site
     // now responds at the node's address.
     machine.write(PINNED_SITE_FILE_PATH, b"key = earlier\n");
-    assert_eq!(node.run_setup_script(&machine, &format!("--site {}", node.address)).0, 0);
+    assert_eq!(machine.run_setup(&format!("--site {}", node.address)).0, 0);
     assert_eq!(machine.read(PINNED_SITE_FILE_PATH), "key = earlier\n");
     assert_eq!(node.run_setup_script(&machine, &format!("--node {}", node.address)).0, 0);
-    assert!(!machine.path(PINNED_SITE_FILE_PATH).exists() && machine.path(INSTALLED_BINARY_PATH).exists());
+    assert_eq!(machine.read(PINNED_SITE_FILE_PATH), "key = right\nfixed = true\n");
 }
 
 /// The setup script upgrades the binary. Then its test of one package manager fails, it removes that package manager's

@@ -16,8 +16,20 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
-use imirror_client::scripts::setup_script as script;
+use imirror_client::scripts::setup_script;
+use imirror_common::hashing::sha256_hex;
+
+/// Returns the setup script as a node without binaries serves it.
+fn script() -> &'static str {
+    static SCRIPT: LazyLock<String> = LazyLock::new(|| with_own_checksum(setup_script()));
+    &SCRIPT
+}
+
+fn with_own_checksum(script: &str) -> String {
+    script.replacen('\n', &format!("\nIMIRROR_SCRIPT={}\n", sha256_hex(script)), 1)
+}
 
 /// The shells that distributions install as `sh`.
 const SHELLS: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"]];

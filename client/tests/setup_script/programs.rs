@@ -88,7 +88,7 @@ fn shell_and_perl_exclude_whole_hosts_and_path_components_in_any_case() {
         assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "11010", "{shell:?}");
     }
     let code = format!(
-        "($node, $node_transport, $configuration) = ('node:1', 1, '');
+        "($node, $node_name, $node_transport, $configuration) = ('node:1', 'lab1:1', 1, '');
          @exclusions = split ' ', read_file('{here}/exclusions');
          print defined((route_request($_, ''))[0]) ? 0 : 1 for qw({urls});"
     );
@@ -111,7 +111,7 @@ fn shell_and_perl_query_the_node_once_and_only_about_hosts_with_an_entry() {
         file.path().display()
     );
     let perl_code = apt_transport_with_main(&format!(
-        "($node, $node_transport, $configuration, $HOSTS_FILE) = ('node:1', 1, '', '{}');
+        "($node, $node_name, $node_transport, $configuration, $HOSTS_FILE) = ('node:1', 'lab1:1', 1, '', '{}');
          no warnings 'redefine';
          *run_probe = sub {{ $_[0]->() }};
          *response_matches = sub {{ print STDERR \"$_[1] \"; $_[1] !~ /[.]3$/ }};
@@ -184,7 +184,7 @@ fn apt_probes_a_mirror_without_a_limit_for_its_lookup_unless_that_has_timed_out(
 #[test]
 fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
     let code = r#"
-        ($node, $apt, $node_transport, $upstream_transport) = ('node:1', {}, {}, {});
+        ($node, $node_name, $apt, $node_transport, $upstream_transport) = ('node:1', 'lab1:1', {}, {}, {});
         $configuration = '';
         $is_server_reachable{'example.org:80'} = 0;
         my $request = "600 URI Acquire\nURI: http://example.org/InRelease\n";
@@ -200,7 +200,7 @@ fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
 /// Perl code that stands in for apt, both transports and a node that has old copies. `step` ends a pass of the main loop.
 /// It prints and clears the URL and the status of each queued message, with the node's random run IDs as `RUN`.
 const APT_PEERS_PERL: &str = r#"
-    ($node, $configuration) = ('node:1', '');
+    ($node, $node_name, $configuration) = ('node:1', 'lab1:1', '');
     ($apt, $node_transport, $upstream_transport) = map { new_peer() } 1 .. 3;
     $setting{'dir::bin::methods::http'} = "$HERE/apt/http";
     $is_server_reachable{"$_.example.org:80"} = 1 for qw(a b);
@@ -374,23 +374,6 @@ fn apt_resumes_no_partial_file_from_another_mirror() {
 }
 
 #[test]
-fn apt_resumes_no_partial_file_from_another_mirror_on_the_next_node() {
-    let code = r#"
-        no warnings 'redefine';
-        (*step, *stop_transport, *choose_next_node) = (sub { }, sub { }, sub { 'node:2' });
-        *start_transport = sub { +{output => '', input => "100 Capabilities\n\n"} };
-        $first_uri = 'http://a.example.org/a.deb';
-        handle_apt_message("600 URI Acquire\nURI: " . (translated('a.deb'))[0] . "\nFilename: FILE\nExpected-SHA256: 00\n");
-        from_node($_) for '400', '200';
-        replace_node('it has stopped');
-        print $node, -e 'FILE' ? ' kept' : ' deleted';"#;
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let code = code.replace("FILE", file.path().to_str().unwrap());
-    let script = apt_transport_with_main(&[APT_PEERS_PERL, &code].concat());
-    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), "node:2 deleted");
-}
-
-#[test]
 fn apt_gets_a_response_for_each_mark_of_a_url_and_other_transports_get_no_mark() {
     let code = r#"
         handle_apt_message("600 URI Acquire\nURI: http://${_}a.example.org/a.deb\n") for 'imirror-also-00@', '';
@@ -407,7 +390,7 @@ fn unsigned_apt_source_does_not_keep_a_signed_mirror_list_from_the_node() {
     let sources = tempfile::NamedTempFile::new().unwrap();
     fs::write(&sources, "deb mirror+file:///signed s main\ndeb [trusted=yes] mirror+file:/signed2 s main\n").unwrap();
     let code = format!(
-        r#"($node, $node_transport, $configuration, $setting{{'dir::etc::sourcelist'}}) = ('node:1', 1, '', '{}');
+        r#"($node, $node_name, $node_transport, $configuration, $setting{{'dir::etc::sourcelist'}}) = ('node:1', 'lab1:1', 1, '', '{}');
         classify_sources();
         print defined((route_request('https://example.org/InRelease', "600\nTarget-Repo-URI: mirror+file:/$_/\n"))[0])
           ? 'node ' : 'upstream ' for qw(signed signed2 unknown);"#,
@@ -429,7 +412,7 @@ direct http://d.example.org
 kept http://node:1/-/kept/1f/a.example.org/x/-or-/HTTPS///c.example.org/-file-
 ";
     let code = format!(
-            "{}HERE=/nonexistent node=node:1 has_chosen_node=yes is_signed=yes run_id=1f LIVE_ENTRIES_MAX=3
+            "{}HERE=/nonexistent node=node:1 is_relayed=yes has_chosen_node=yes is_signed=yes run_id=1f LIVE_ENTRIES_MAX=3
          look_up_hosts() {{ :; }}
          for_each_entry echo http://a.example.org/x https://me@b.example.org https://c.example.org http://d.example.org",
             installable_script_text("client.sh")
@@ -500,7 +483,7 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
     }
     let perl_code = format!(
         "$HERE = '{settings_directory}'; $apt_pid = $$; @listed_nodes = split ' ', read_file(\"$HERE/nodes\");
-         print choose_node('{DOWNLOAD_URL}') // '';"
+         print((choose_node('{DOWNLOAD_URL}'))[0] // '');"
     );
     assert_eq!(
         run_with_interpreter(&["perl"], &apt_transport_with_main(&perl_code), Stdio::null()),
@@ -511,7 +494,7 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
 
 #[test]
 #[ignore = "needs dash and busybox"]
-fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() {
+fn hooks_of_a_machine_with_a_site_key_use_a_relay_or_no_node() {
     let listed_node = start_fake_node();
     let directory = tempfile::tempdir().unwrap();
     let binary = directory.path().join("imirror");
@@ -525,27 +508,27 @@ fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() 
         fs::write(&binary, format!("#!/bin/sh\necho \"$*\" >>{}\n{code}\n", calls.display())).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
     };
-    install("echo chosen.example.org:3142");
+    install("echo 127.0.0.1:700 chosen.example.org:3142");
     assert_chosen_node(directory.path(), &listed_node, "the site is not pinned");
 
     fs::write(directory.path().join("site"), "").unwrap();
-    assert_chosen_node(directory.path(), "chosen.example.org:3142", "the site is pinned");
-    let expected_call = "client choose --server https://example.org:8443\n";
-    assert_eq!(fs::read_to_string(&calls).unwrap(), expected_call.repeat(SHELLS.len() + 1));
+    assert_chosen_node(directory.path(), "127.0.0.1:700", "the site is pinned");
+    let calls = fs::read_to_string(&calls).unwrap();
+    let is_expected =
+        |call: &&str| call.starts_with("client relay --owner ") && call.ends_with(" --server https://example.org:8443");
+    assert_eq!(calls.lines().filter(is_expected).count(), SHELLS.len() + 1, "{calls}");
     for (code, expected) in [
-        ("echo '[2001:db8::1]:3142'", "[2001:db8::1]:3142"),
-        ("exit 3", ""),
-        ("exit 4", ""),
-        ("exit 0", &listed_node),
-        ("echo 'not a node:1'", &listed_node),
-        ("echo error >&2; exit 2", &listed_node),
-        ("kill -KILL $$", &listed_node),
+        ("echo '127.0.0.1:701 [2001:db8::1]:3142 no-logins'", "127.0.0.1:701"),
+        ("exit 0", ""),
+        ("echo 192.0.2.1:3142", ""),
+        ("echo error >&2; exit 2", ""),
+        ("kill -KILL $$", ""),
     ] {
         install(code);
         assert_chosen_node(directory.path(), expected, code);
     }
     fs::remove_file(&binary).unwrap();
-    assert_chosen_node(directory.path(), &listed_node, "the binary is missing");
+    assert_chosen_node(directory.path(), "", "the binary is missing");
 }
 
 #[test]
@@ -718,9 +701,8 @@ fn conditional_variables_of_dnf_are_expanded() {
 }
 
 #[test]
-fn dnf_warns_once_if_the_proxy_of_its_shell_refuses_the_node() {
-    let code =
-        "run_curl() { :; }; node=node:1 http_proxy=http://ann:sesame@proxy:2; dnf_reaches_node || dnf_reaches_node";
+fn dnf_warns_once_if_the_proxy_of_its_shell_would_get_the_requests_for_the_node() {
+    let code = "node=node:1 http_proxy=http://ann:sesame@proxy:2; dnf_reaches_node || dnf_reaches_node";
     let script = [installable_script_text("client.sh"), &read_script_sources()["dnf/proxy.sh"], code].concat();
     let output = run_with_interpreter(&["sh"], &script, Stdio::null());
     assert!(
@@ -738,7 +720,7 @@ fn error_is_attributed_to_the_node_only_if_it_has_the_nodes_header() {
     ] {
         let code = format!(
             "{}exec_curl() {{ echo 'HTTP/1.1 403 Forbidden\n{header}'; }}
-             node=node:1; request 1 http://node:1/; echo \"$why\"",
+             node_name=node:1; request 1 http://node:1/; echo \"$why\"",
             installable_script_text("client.sh")
         );
         let output = run_with_interpreter(&["sh"], &code, Stdio::null());
@@ -761,8 +743,8 @@ fn explanations_of_the_hooks_are_reduced_to_fixed_reasons() {
         ("shared/hosts.sh", "/etc/hosts has an address for", "hosts"),
         ("shared/urls.sh", "unsupported URL scheme or format", "unsupported"),
         ("shared/client.sh", "possibly from a proxy or firewall on the way to", "proxy"),
-        ("shared/client.sh", "$node responded with status $code", "upstream"),
-        ("dnf/proxy.sh", "the proxy ${effective_proxy##*@} does not forward requests", "proxy"),
+        ("shared/client.sh", "$node_name responded with status $code", "upstream"),
+        ("dnf/proxy.sh", "the proxy ${effective_proxy##*@} would get the requests", "proxy"),
         ("zypper/repositories.sh", "its host requires a password, which is never sent to a node", "private"),
     ] {
         assert!(sources[file].contains(explanation), "{file}: {explanation}");
@@ -826,7 +808,7 @@ fn dnf5_without_its_plugin_counts_as_a_bypass_only_where_the_wrapper_does_not_he
 #[test]
 fn build_with_cache_sends_no_report_for_its_host() {
     let with_cache = fs::read_to_string(format!("{CLIENT_DIRECTORY}/../deploy/container-build/with-cache")).unwrap();
-    let (functions, _) = with_cache.split_once("\nnode=").unwrap();
+    let (functions, _) = with_cache.split_once("\nread -r node").unwrap();
     let setup =
         read_script_sources()["setup/bypass.sh"].clone() + "get() { echo sent >&3; }; send_counts cached=0 node";
     let file = tempfile::NamedTempFile::new().unwrap();

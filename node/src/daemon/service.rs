@@ -196,7 +196,7 @@ mod tests {
         };
         insta::assert_snapshot!(instructions("192.0.2.1"), @r##"
 imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142
-To set up a client, run this on it: curl -fsSk --noproxy '*' --connect-timeout 5 --pinnedpubkey sha256//PIN https://192.0.2.1:3142/-/setup | sh
+To set up a client, run this on it: curl -fsSk --noproxy '*' --connect-timeout 5 --pinnedpubkey sha256//ciq9EumaU2fzda65ZyqOB3EuA8Kt0W+o1pFNHPou/gw= https://192.0.2.1:3142/-/setup | sh
 Web UI: http://192.0.2.1:3142/-/
 "##);
         assert!(instructions("2001:db8::1").contains(" 'https://[2001:db8::1]:3142/-/setup'"));

@@ -347,8 +347,7 @@ fn empty_web_ui_shows_the_setup_command() {
         "document.addEventListener('copy', () => { window.copied = getSelection().toString(); });
          document.querySelector('#start button').click()",
     );
-    let line = format!("curl -fsS --noproxy '*' --connect-timeout 5 http://{}/-/setup | sh", node.address());
-    assert_eq!(browser.eval("window.copied").as_str().unwrap().trim(), line);
+    assert_eq!(browser.eval("window.copied").as_str().unwrap().trim(), "sudo imirror site show");
     assert_eq!(browser.eval("[...document.querySelectorAll('footer a')].length"), 0, "the footer has no links");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }

@@ -142,7 +142,7 @@ fn node_behind_a_vpn_reports_its_lan_address() {
     lan.shell(vpn, &[]);
     let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
-    node.wait_for_log("curl -fsS --noproxy '*' --connect-timeout 5 http://10.77.0.1:3142/-/setup");
+    node.wait_for_log("https://10.77.0.1:3142/-/setup");
     assert_eq!(node.status()["node"]["address"], "10.77.0.1:3142");
 }
 
@@ -160,7 +160,7 @@ fn node_with_privacy_addresses_reports_its_stable_address() {
     let mut node =
         Node::on_host(lan.host(0), "lab1", "").wrapped_in(&["unshare", "--mount", "sh", "-ec", confined, "sh"]);
     node.run();
-    node.wait_for_log("curl -fsS --noproxy '*' --connect-timeout 5 'http://[fd77::1]:3142/-/setup'");
+    node.wait_for_log("'https://[fd77::1]:3142/-/setup'");
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn node_started_before_the_network_reports_its_address_later() {
     node.run();
     node.wait_for_log("This machine has no network yet");
     lan.shell("ip -n h1 addr add 10.77.0.9/24 dev eth0", &[]);
-    node.wait_for_log("curl -fsS --noproxy '*' --connect-timeout 5 http://10.77.0.9:3142/-/setup");
+    node.wait_for_log("https://10.77.0.9:3142/-/setup");
     assert!(!node.log().contains("are refused"), "{}", node.log());
 }
 
@@ -184,6 +184,6 @@ fn node_on_an_isolated_network_reports_its_address() {
     lan.shell("ip -n h1 route del default; ip -n h1 -6 route del default", &[]);
     let mut node = Node::on_host(lan.host(0), "lab1", "");
     node.run();
-    node.wait_for_log("curl -fsS --noproxy '*' --connect-timeout 5 http://10.77.0.1:3142/-/setup");
+    node.wait_for_log("https://10.77.0.1:3142/-/setup");
     assert!(!node.log().contains("are refused"), "{}", node.log());
 }

@@ -406,8 +406,8 @@ fn public_address_is_accepted_and_printed() {
     let mut node =
         Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_PUBLIC_ADDRESS", "cache.example.org");
     node.run();
-    let setup = "http://cache.example.org:3142/-/setup";
-    assert!(String::from_utf8(node.request("GET", "/-/", "cache.example.org:3142", &[]).body).unwrap().contains(setup));
+    let setup = "https://cache.example.org:3142/-/setup";
+    assert_eq!(node.request("GET", "/-/", "cache.example.org:3142", &[]).status, 200);
     node.wait_for_log(setup);
     let shown = all_output(node.command(&["site", "show"]));
     assert!(

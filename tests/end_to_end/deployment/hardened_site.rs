@@ -82,7 +82,7 @@ fn install_nodes(first: &Machine, second: &Machine) -> String {
     let output = expect(first, command_in(README, "sudo target/release/imirror install"), 0, "");
     let [_, _, open_firewall, _, _] = documented_commands("Firewall");
     first.shell(&open_firewall);
-    expect(first, command_in(CHECKLIST, "sudo imirror install"), 0, "http://cache.example.org:3142/-/setup");
+    expect(first, command_in(CHECKLIST, "sudo imirror install"), 0, "https://cache.example.org:3142/-/setup");
     expect(first, "sudo imirror install --cache-size 1GiB --set clients.allow=127.0.0.0/8,10.77.0.0/24", 0, "");
 
     let shown = expect(first, command_in(CHECKLIST, "sudo imirror site show"), 0, "");

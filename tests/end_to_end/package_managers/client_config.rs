@@ -162,11 +162,14 @@ fn configured_apt_uses_the_node() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn web_ui_shows_the_setup_command() {
+fn printed_setup_command_works_and_the_web_ui_does_not_show_it() {
     let node = Node::start(&[], "");
     let page = String::from_utf8(node.request("GET", "/-/clients", &node.address(), &[]).body).unwrap();
-    let line = format!("curl -fsS --noproxy '*' --connect-timeout 5 http://{}/-/setup | sh", node.address());
-    assert!(page.replace("&#39;", "'").contains(&line), "{page}");
+    assert!(
+        page.contains("sudo imirror site show") && !page.contains("/-/setup") && !page.contains("sha256//"),
+        "{page}"
+    );
+    let line = node.setup_command();
     let machine =
         ClientMachine::with_files(&[("/etc/apt/sources.list", "deb http://example.org/debian stable main\n".into())]);
     machine.sh(&format!("rm -f /usr/bin/sudo; {line}"));

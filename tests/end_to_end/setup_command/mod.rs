@@ -2,6 +2,8 @@
 
 mod builds;
 mod fixtures;
+mod private_link;
+mod relay;
 mod setup;
 mod setup_dnf;
 mod setup_fallback;

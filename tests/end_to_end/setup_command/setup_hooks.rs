@@ -81,21 +81,20 @@ fn each_package_manager_hook_chooses_a_node_once_per_run() {
         PACMAN_DOWNLOAD_SCRIPT,
         "apk update",
     ];
-    // Exit status 3 from `imirror client choose` means "use no node". The hook must then bypass the cache, although the
-    // node in the client's static node list is up.
-    install_fake_binary("exit 3");
+    // Without a relay, the hook must bypass the cache, although the node in the client's fixed list is up.
+    install_fake_binary("exit 0");
     for command in commands {
         let before = lab.direct_request_count();
         lab.client.sh(command);
         assert!(lab.direct_request_count() > before, "{command}");
     }
-    install_fake_binary(&format!("echo {}", lab.node.address()));
+    install_fake_binary(&format!("echo {} lab1:3142", lab.node.address()));
     let before = lab.direct_request_count();
     for command in commands {
         lab.client.sh(&format!(": >/calls; : >/usr/local/lib/imirror/nodes; {command}"));
         assert_eq!(
-            lab.client.sh("grep -v ^client.probe /calls"),
-            format!("client choose --server {}\n", lab.origin.url("")),
+            lab.client.sh("grep -v ^client.probe /calls | sed 's/ --owner [0-9]*//'"),
+            format!("client relay --server {}\n", lab.origin.url("")),
             "{command}"
         );
         assert_eq!(lab.direct_request_count(), before, "{command}");

@@ -96,7 +96,7 @@ fn all_languages_agree_on_exclusions() {
     let machine = TestMachine::with_files(&[("/exclusions", list)]);
     let rule = |url: &str| Exclusions::parse(list).covers("", url);
     machine.assert_shell_agrees("HERE=.; is_excluded \"$input\"", &urls, rule);
-    let condition = "($node, $node_transport, $configuration) = ('node:1', 1, '');
+    let condition = "($node, $node_name, $node_transport, $configuration) = ('node:1', 'lab1:1', 1, '');
         no warnings; *look_up_host = sub { q{} };
         @exclusions = split ' ', read_file('exclusions');
         ((route_request($input, ''))[1] // '') =~ /excluded/";

@@ -1,0 +1,125 @@
+//! Tests that the setup takes nothing away from the protection of an HTTPS repository.
+
+use imirror_tests::client_machine::{
+    APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientMachine, DNF_DOWNLOAD_SCRIPT, PACMAN_DOWNLOAD_SCRIPT,
+    ZYPPER_DOWNLOAD_SCRIPT,
+};
+use imirror_tests::machine::LOCAL_BINARY;
+use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::origin::Origin;
+use imirror_tests::relay::RecordingRelay;
+use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository, signed_deb_repository};
+use imirror_tests::tls::CertificateAuthority;
+use tempfile::TempDir;
+
+const DOWNLOADS: [&str; 4] = [APT_DOWNLOAD_SCRIPT, DNF_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT, PACMAN_DOWNLOAD_SCRIPT];
+
+/// An HTTPS mirror, a node, and a client that reaches the node only through `link`.
+struct LinkFixture {
+    origin: Origin,
+    node: Node,
+    link: RecordingRelay,
+    client: ClientMachine,
+    _trees: [TempDir; 3],
+}
+
+impl LinkFixture {
+    fn new() -> Self {
+        let authority = CertificateAuthority::default();
+        let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
+        let trees = [signed_deb_repository, create_rpm_repository, create_pacman_repository].map(|build| {
+            let tree = TempDir::new().unwrap();
+            build(tree.path());
+            origin.serve_directory(&tree.path().join("repo"));
+            tree
+        });
+        let bundle = trees[0].path().join("bundle.pem");
+        std::fs::write(&bundle, authority.pem()).unwrap();
+        let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+        let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
+        node.run();
+
+        let url = origin.url("");
+        let repository = format!("[lab]\nname=lab\nenabled=1\ntype=rpm-md\ngpgcheck=0\nbaseurl={url}\n");
+        let client = ClientMachine::with_files(&[
+            (APT_SETTINGS.0, APT_SETTINGS.1.into()),
+            ("/etc/apt/sources.list", format!("deb [arch=amd64 signed-by=/key.gpg] {url} stable main\n")),
+            ("/etc/yum.repos.d/lab.repo", repository.clone()),
+            ("/etc/zypp/repos.d/lab.repo", repository),
+            ("/etc/pacman.conf", format!("[options]\nArchitecture = auto\nSigLevel = Never\n[lab]\nServer = {url}\n")),
+            ("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()),
+            ("/etc/ssl/certs/lab.pem", authority.pem().to_owned()),
+        ]);
+        std::fs::copy(trees[0].path().join("key.gpg"), client.path("/key.gpg")).unwrap();
+        client.sh("openssl rehash /etc/ssl/certs");
+        Self { origin, link: RecordingRelay::start(node.address().parse().unwrap()), node, client, _trees: trees }
+    }
+
+    /// Runs the node's setup command, and then forgets the traffic so far.
+    fn set_up(&self, options: &str) -> String {
+        let output = self.client.sh(&format!(
+            "{} -s -- --node {} {options} --family apt --family dnf --family zypper --family pacman 2>&1",
+            self.node.setup_command(),
+            self.link.address()
+        ));
+        self.link.clear();
+        output
+    }
+
+    /// Downloads a package with each package manager, and asserts whether any request went past the node.
+    fn assert_bypass(&self, expected: bool, case: &str) {
+        let direct_requests = || self.origin.all_requests().iter().filter(|it| !it.headers.contains_key("via")).count();
+        for download in DOWNLOADS {
+            let before = direct_requests();
+            let output = self.client.sh(download);
+            assert_eq!(direct_requests() > before, expected, "{case}: {download}: {output}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn hooks_use_only_tls_and_every_failure_leads_to_upstream() {
+    let lab = LinkFixture::new();
+    lab.set_up(&format!("--binary {LOCAL_BINARY}"));
+    lab.assert_bypass(false, "the site's node");
+    lab.client.sh("imirror-setup --status");
+    assert!(lab.link.has_seen_only_tls());
+
+    let other_site = Node::start(&[lab.origin.address()], "");
+    lab.link.set_server(other_site.address().parse().unwrap());
+    lab.assert_bypass(true, "another site's node");
+    let plain_server = Origin::start();
+    lab.link.set_server(plain_server.address().parse().unwrap());
+    lab.assert_bypass(true, "a server without TLS");
+    lab.link.set_server(lab.node.address().parse().unwrap());
+    lab.client.sh("cd /usr/local/libexec/imirror; rm imirror; install /dev/null imirror");
+    lab.assert_bypass(true, "a broken binary");
+    assert!(lab.link.has_seen_only_tls());
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn https_repositories_of_a_machine_without_the_binary_are_cached_only_on_request() {
+    let lab = LinkFixture::new();
+    lab.client.sh("mkdir /fake; printf '#!/bin/sh\\necho vax\\n' >/fake/uname; chmod 755 /fake/uname");
+    let script = format!("{} -s -- --node {}", lab.node.setup_command(), lab.link.address());
+    let output = lab.client.sh(&format!("PATH=/fake:$PATH; {script} 2>&1 || true"));
+    assert!(output.contains("Without the binary, HTTPS repositories bypass the cache"), "{output}");
+    lab.assert_bypass(true, "no binary runs");
+    assert!(!lab.link.sent_text().concat().contains(lab.origin.address()));
+
+    let output = lab.set_up("--no-binary");
+    assert!(output.contains("over plain HTTP, even for HTTPS repositories"), "{output}");
+    lab.assert_bypass(false, "--no-binary");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn setup_command_runs_no_script_of_another_site() {
+    let (node, other_site) = (Node::start(&[], ""), Node::start(&[], ""));
+    let command = node.setup_command().replace("| sh", "2>&1 | head -c 12");
+    let client = ClientMachine::with_files(&[]);
+    assert_eq!(client.sh(&command), "IMIRROR_SITE");
+    assert_eq!(client.sh(&command.replace(&node.address(), &other_site.address())), "curl: (90) S");
+}

@@ -1,0 +1,113 @@
+//! Tests `imirror client relay`, through which the hooks reach a node.
+
+use std::process::{Child, Command, Stdio};
+
+use imirror_tests::binary::imirror_binary;
+use imirror_tests::http::{Connection, Response, request};
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::relay::RecordingRelay;
+use imirror_tests::site::start_site;
+use imirror_tests::wait::wait_until;
+use imirror_tests::{pseudo_random_bytes, run_command};
+use tempfile::TempDir;
+
+const PACKAGE_PATH: &str = "/pool/main/s/secret/secret_1_all.deb";
+
+/// A relay for a fixed list of nodes. Its owner ends with this value, because the owner's input is then closed.
+struct RunningRelay {
+    address: String,
+    owner: Child,
+    _settings: TempDir,
+}
+
+impl RunningRelay {
+    fn start(nodes: &[String]) -> Self {
+        let settings = TempDir::new().unwrap();
+        let site = run_command(Command::new(imirror_binary()).args(["client", "pin", "--fixed"]).args(nodes));
+        std::fs::write(settings.path().join("site"), site).unwrap();
+        // The relay reads the file again after it has dropped root.
+        run_command(Command::new("chmod").args(["-R", "a+rX"]).arg(settings.path()));
+        let owner = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let mut relay = Command::new(imirror_binary());
+        relay.args(["client", "relay", "--owner", &owner.id().to_string(), "--directory"]).arg(settings.path());
+        let address = run_command(&mut relay).split(' ').next().unwrap().to_owned();
+        Self { address, owner, _settings: settings }
+    }
+
+    fn get_package(&self, origin: &Origin, headers: &[&str]) -> Response {
+        request(&self.address, "GET", &format!("/{}{PACKAGE_PATH}", origin.address()), &self.address, headers)
+    }
+
+    fn send_package_request(&self, origin: &Origin) -> Connection {
+        let mut connection = Connection::open(&self.address);
+        connection.send(&format!("GET /{}{PACKAGE_PATH} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address(), self.address));
+        connection
+    }
+}
+
+fn origin_with_package(misbehaviour: Misbehaviour) -> (Origin, Vec<u8>) {
+    let origin = Origin::start();
+    let bytes = [&b"!<arch>\n"[..], &pseudo_random_bytes(1, 3_000_001)].concat();
+    origin.put(PACKAGE_PATH, Page::new(bytes.clone()).with_misbehaviour(misbehaviour));
+    (origin, bytes)
+}
+
+#[test]
+fn relay_delivers_a_miss_a_hit_and_a_range_through_a_forwarded_port_without_showing_the_name() {
+    let (origin, bytes) = origin_with_package(Misbehaviour::None);
+    let node = Node::start(&[origin.address()], "");
+    let link = RecordingRelay::start(node.address().parse().unwrap());
+    let relay = RunningRelay::start(&[link.address().to_string()]);
+    assert!(relay.get_package(&origin, &[]).body == bytes);
+    node.wait_for_objects(1);
+    assert!(relay.get_package(&origin, &[]).body == bytes);
+    assert!(relay.get_package(&origin, &["Range: bytes=70001-2000000"]).body == bytes[70_001..=2_000_000]);
+    assert_eq!(origin.download_count(PACKAGE_PATH), 1);
+    assert!(link.has_seen_only_tls() && !link.sent_text().concat().contains("secret"));
+}
+
+#[test]
+fn relay_ends_with_its_owner() {
+    let node = Node::start(&[], "");
+    let mut relay = RunningRelay::start(&[node.address()]);
+    // Another test's relay can take the port, so only the list of processes shows the end.
+    let command_line = format!("relay --owner {} ", relay.owner.id());
+    let is_running = || Command::new("pgrep").args(["-f", &command_line]).output().unwrap().status.success();
+    assert!(is_running());
+    relay.owner.wait().unwrap();
+    wait_until(|| !is_running());
+}
+
+#[test]
+fn relay_resets_the_connections_of_a_frozen_node_and_continues_with_the_next_node() {
+    let (origin, bytes) = origin_with_package(Misbehaviour::None);
+    let site = start_site(2, &origin);
+    assert_eq!(site[1].get(&origin.url(PACKAGE_PATH)).status, 200);
+    site[1].wait_for_objects(1);
+    let relay = RunningRelay::start(&[site[0].address(), site[1].address()]);
+    let mut connection = Connection::open(&relay.address);
+    let probe = "GET /-/proxy.pac HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n";
+    connection.send(probe);
+    assert_eq!(connection.read_response(false).unwrap().status, 200);
+
+    site[0].signal("STOP");
+    connection.send(probe);
+    assert!(connection.read_head().is_none());
+    assert!(relay.get_package(&origin, &[]).body == bytes);
+}
+
+#[test]
+fn relay_waits_for_a_node_whose_mirror_is_silent() {
+    let (origin, bytes) = origin_with_package(Misbehaviour::NoResponse);
+    let node = Node::start(&[origin.address()], "");
+    let link = RecordingRelay::start(node.address().parse().unwrap());
+    let relay = RunningRelay::start(&[link.address().to_string()]);
+    let mut connection = relay.send_package_request(&origin);
+    wait_until(|| !origin.requests(PACKAGE_PATH).is_empty());
+    // Four tests of the node take longer than it takes to give up a dead one.
+    let connections = link.sent_text().len();
+    wait_until(|| link.sent_text().len() >= connections + 4);
+    origin.release_stalled_responses();
+    assert!(connection.read_response(false).unwrap().body == bytes);
+}
