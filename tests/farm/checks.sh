@@ -88,9 +88,10 @@ check_service_name() {
 
 # Runs three jobs at the same time, which must install this version of all packages.
 run_jobs() { # VERSION
-  local script name=apt-${1/./-}
+  local script pin name=apt-${1/./-}
+  pin=$(in_pod 0 imirror site show | grep -o 'sha256//[^ ]*')
   script="echo 'deb [trusted=yes] http://mirror.example.org stable main' >/etc/apt/sources.list
-$(recipe apt-helper)
+$(recipe pinnedpubkey | sed "s,sha256//PIN,$pin,; s/NODE:3142/$SERVICE/g")
 apt-get update && apt-get install -y ${PACKAGES[*]} && test \"\$(dpkg-query -Wf '\${Version}\n' ${PACKAGES[*]} | uniq)\" = $1"
   kubectl create job "$name" --image=registry.example.org/debian:12 --dry-run=client -o json -- sh -c "$script" |
     jq '.spec += {completions: 3, parallelism: 3, backoffLimit: 0}' | kubectl apply -f - >/dev/null

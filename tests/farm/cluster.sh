@@ -14,10 +14,9 @@ download_programs() {
     for package in ./*.deb; do dpkg-deb -x "$package" . && rm "$package"; done
     mv "$cache/debian.new" "$cache/debian"
   )
-  # Like Debian's slim images, this system has neither curl nor wget.
   if [[ ! -f $cache/system.tar ]]; then
     # shellcheck disable=SC2016 # apt expands this variable, not the shell.
-    mmdebstrap --quiet --mode=root --variant=apt --include=ca-certificates bookworm "$cache/system.new.tar" \
+    mmdebstrap --quiet --mode=root --variant=apt --include=ca-certificates,curl bookworm "$cache/system.new.tar" \
       "$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' 'Identifier: Packages' | sed -n 1p)"
     mv "$cache/system.new.tar" "$cache/system.tar"
   fi

@@ -225,6 +225,11 @@ impl Node {
         log.lines().rev().find_map(|line| line.split_once("run this on it: ")).unwrap().1.to_owned()
     }
 
+    /// Returns `text` with the placeholder `sha256//PIN` of the manual replaced by this node's pin.
+    pub fn insert_pin(&self, text: &str) -> String {
+        insert_pin(text, &self.setup_command())
+    }
+
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -436,6 +441,11 @@ pub fn send_get_without_reading(node: &Node, url: &str) -> Connection {
     let host = url.split('/').nth(2).unwrap();
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     connection
+}
+
+/// Returns `text` with the placeholder `sha256//PIN` replaced by the pin in `output`, which has a setup command.
+pub fn insert_pin(text: &str, output: &str) -> String {
+    text.replace("sha256//PIN", output.split(' ').find(|word| word.starts_with("sha256//")).unwrap())
 }
 
 pub fn is_healthy(node: &Node) -> bool {

@@ -235,9 +235,9 @@ describe_binary() {
     return
   fi
   effect='HTTPS repositories bypass the cache, package managers use a fixed list of nodes'
-  [ ! -s "$work/site" ] || effect='all downloads bypass the cache'
+  alternative="${newline}On a network that you trust, the option --no-binary caches HTTPS repositories over plain HTTP instead."
+  [ ! -s "$work/site" ] || effect='all downloads bypass the cache' alternative=''
   warn "the imirror binary cannot be used on this machine: $no_binary." \
     "Without the binary, $effect, and other tools cannot be set up.
-Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE.
-On a network that you trust, the option --no-binary caches HTTPS repositories over plain HTTP instead."
+Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE.$alternative"
 }

@@ -38,13 +38,13 @@ impl Proxy {
     pub(super) async fn node_for_download(&self, url: &Url) -> Result<SelectedNode, Failure> {
         let deadline = Instant::now() + DEADLINE;
         let node = self.nodes.node_for_origin(Some(url)).await.map_err(Failure::declined)?;
-        self.check_node_can_stand_in(&node, url.host(), deadline).await?;
+        self.check_node_resolves_alike(&node, url.host(), deadline).await?;
         Ok(node)
     }
 
     /// Fails if the hosts file has an address for `host` that `node` does not confirm by `deadline`. Without such an
     /// entry, no request is sent.
-    pub(super) async fn check_node_can_stand_in(
+    pub(super) async fn check_node_resolves_alike(
         &self,
         node: &SelectedNode,
         host: &str,

@@ -355,8 +355,8 @@ impl KnownRepositories {
         let configured = || {
             let (_, repo, path) = self.find_configured_for_url(url)?;
             let mut resolved = repo.resolve_path(path).ok()?;
-            // A client that names an HTTPS mirror has not accepted the repository's HTTP mirrors.
-            if url.is_https() && resolved.sources.contains(url) {
+            // A client that names an HTTPS mirror has not accepted HTTP mirrors, unless the administrator has left no other.
+            if url.is_https() && resolved.sources.iter().any(Url::is_https) {
                 resolved.sources.retain(Url::is_https);
             }
             Some(resolved)

@@ -113,10 +113,13 @@ fn documented_checks_pass_on_hardened_machines_and_fail_only_during_a_fault() {
     let has_restarted_packagekit = || client.shell("cat /bus-call; rm /bus-call").contains("SuggestDaemonQuit");
     // Like wget2, this user's curl omits the port.
     client.shell(r#"echo 'header = "Host: cache.example.org"' >~ann/.curlrc"#);
-    let setup = command_in(README, "curl -fsS --noproxy '*'").replace("NODE", "cache.example.org");
+    let setup = imirror_tests::node::insert_pin(
+        &command_in(README, "curl -fsSk ").replace("NODE", "cache.example.org"),
+        &shown,
+    );
     let output = expect(client, &setup, 0, "dnf: cached by");
     assert!(output.contains("apt: cached by") && !output.contains("warning"), "{output}");
-    expect(client, shown.lines().find(|line| line.contains("sh setup.sh")).unwrap(), 0, "dnf: cached by");
+    expect(client, shown.lines().find(|line| line.contains("sha256sum -c && sh ")).unwrap(), 0, "dnf: cached by");
     assert!(has_restarted_packagekit());
     expect(client, &format!("{DOWNLOAD}; {DOWNLOAD}; {status}; {check}"), 0, "");
     assert_eq!(origin.requests("/Packages/imirror-hello-1.0-1.noarch.rpm").len(), 1);

@@ -10,6 +10,7 @@ use imirror_tests::client_machine::{
 };
 use imirror_tests::machine::{LOCAL_BINARY, Machine as Server};
 use imirror_tests::netns::Lan;
+use imirror_tests::node::insert_pin;
 use imirror_tests::origin::Origin;
 use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository, signed_deb_repository};
 use imirror_tests::squid::Squid;
@@ -111,8 +112,9 @@ fn clients_behind_a_strict_proxy_use_the_node_and_fall_back_through_the_proxy() 
 
     // Hashing a debug binary can take longer than wget waits.
     server.shell("curl -fsS --noproxy '*' -o /dev/null http://localhost:3142/-/setup");
-    let curl = readme_command("curl -fsS ");
-    let wget = readme_command("env no_proxy='*' wget ");
+    let shown = server.shell("imirror site show");
+    let curl = insert_pin(&readme_command("curl -fsSk "), &shown) + " -s --";
+    let wget = shown.lines().find(|line| line.contains(" wget ")).unwrap().to_owned();
     let cases = [
         (ClientDistribution::Stable, PUBLIC_MIRROR, &wget),
         (ClientDistribution::Stable, INTERNAL_MIRROR, &wget),
@@ -122,7 +124,7 @@ fn clients_behind_a_strict_proxy_use_the_node_and_fall_back_through_the_proxy() 
     let clients = lan.host(1).run_in_network_namespace(|| {
         cases.map(|(system, mirror, command)| {
             let client = create_client(system, mirror, &trees[0].path().join("key.gpg"));
-            client.sh(&format!("trap '' PIPE; {LOGIN}; {command} -s -- --binary {LOCAL_BINARY} >/out 2>/errors"));
+            client.sh(&format!("trap '' PIPE; {LOGIN}; {command} --binary {LOCAL_BINARY} >/out 2>/errors"));
             let output = client.sh("cat /out");
             assert!(output.starts_with("Setup complete") && !output.contains("sesame"), "{output}");
             assert_eq!(output.matches(": cached by").count(), 5, "{output}");

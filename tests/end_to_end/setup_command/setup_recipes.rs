@@ -47,7 +47,8 @@ fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node()
     let scripts = recipes.map(|(parser, recipe)| {
         let mut python = Command::new("/usr/bin/python3");
         python.env("PYTHONPATH", source_tree_path("target/recipe-parsers")).args(["-B", "-W", "ignore", "-c", parser]);
-        run_command(python.arg(source_tree_path(recipe))).replace("cache.example.org:3142", &node.address())
+        node.insert_pin(&run_command(python.arg(source_tree_path(recipe))))
+            .replace("cache.example.org:3142", &node.address())
     });
     let machine = machine_with_apt();
     for (script, name) in scripts.iter().zip(["/cloud-init", "/kickstart"]) {
@@ -86,7 +87,7 @@ fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run()
     {
         let output = machine.sh(&format!(
             "mount -t tmpfs -o {options} tmpfs /mnt; mkdir -p /mnt/etc/apk /mnt/usr/bin; : >/mnt/{files}
-             sh /tmp/setup.sh --root /mnt --site {}; test -f /mnt/usr/local/bin/apk -a ! -e /mnt/usr/local/lib/imirror/imirror",
+             sh $(grep -l ^IMIRROR_SCRIPT /tmp/tmp.*) --root /mnt --site {}; test -f /mnt/usr/local/bin/apk -a ! -e /mnt/usr/local/lib/imirror/imirror",
             node.address()
         ));
         assert!(output.contains(reason), "{output}");
@@ -98,7 +99,7 @@ fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run()
 fn recipes_for_ci_jobs_chroots_and_installers_use_the_node_and_fall_back() {
     let mut lab = HooksFixture::new("dash");
     let pages = concat!(include_str!("../../../docs/builds.md"), include_str!("../../../docs/build-farms.md"));
-    let page = pages.replace("NODE:3142", &lab.node.address());
+    let page = lab.node.insert_pin(pages).replace("NODE:3142", &lab.node.address());
     let after = |start: &str| page.lines().find_map(|line| line.trim().strip_prefix(start)).unwrap();
     let job = format!("imirror-setup --undo; curl {}; {APT_DOWNLOAD_SCRIPT}", after("curl "));
     let chroot = format!(

@@ -101,7 +101,7 @@ async fn is_refused(proxy: &Proxy, host: &str) -> bool {
 async fn check_node_serves_path(proxy: &Proxy, path: &str, mut headers: HeaderMap) -> Result<String, Failure> {
     if let Some(host) = path.strip_prefix("/hosts/") {
         let node = proxy.nodes.node_for_origin(None).await.map_err(Failure::declined)?;
-        proxy.check_node_can_stand_in(&node, host, Instant::now() + DEADLINE).await?;
+        proxy.check_node_resolves_alike(&node, host, Instant::now() + DEADLINE).await?;
         return Ok(format!("node {}", node.address()));
     }
     let is_by_digest = path.strip_prefix("/by-digest").is_some_and(|rest| DigestRequest::parse(rest).is_ok());

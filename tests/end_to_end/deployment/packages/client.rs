@@ -204,7 +204,7 @@ fn ansible_role_skips_a_dead_node_but_fails_on_a_wrong_checksum() {
     // The client machine runs no node, so its own node address refuses connections.
     let dead = fixture.node_address();
     let alive = fixture.first.address();
-    let mut variables = serde_json::json!({ "imirror_client_site": [dead] });
+    let mut variables = serde_json::json!({ "imirror_client_site": [dead], "imirror_client_site_key": fixture.first_node_site_info()["key"] });
     let output = run_failing_playbook(machine, &variables);
     assert!(output.contains("no node served the setup script"), "{output}");
     variables["imirror_client_require_node"] = false.into();

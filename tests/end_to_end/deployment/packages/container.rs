@@ -229,13 +229,13 @@ fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
     let mut fixture = PackageFixture::new(debian_family());
     let machine = &fixture.machine;
     let node = fixture.first.address();
-    let [_, debian] = base_images();
+    let pin = fixture.first.insert_pin("sha256//PIN");
     run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/container-build")).arg(machine.shared_dir()));
     machine.shell(&format!(
         "{ROOT_FILESYSTEM_BUILD_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}
-         echo 'deb [trusted=yes] {} stable main' > debian/etc/apt/sources.list
-         tar -C debian -c . | podman import --quiet - {debian}
-         cd /mnt/container-build; sed -i 's/ hello/ imirror-hello/' Containerfile; echo {node} > node.txt",
+         unpack debian $(closure curl); echo 'deb [trusted=yes] {} stable main' > debian/etc/apt/sources.list
+         tar -C debian -c . | podman import --quiet - buildpack-deps:bookworm-curl
+         cd /mnt/container-build; sed -i 's/ hello/ imirror-hello/' Containerfile; echo {node} {pin} > node.txt",
         fixture.origin.url("")
     ));
     let build = "cd container-build; podman build --no-cache --tag built --secret id=package-cache,src=node.txt . 2>&1";
