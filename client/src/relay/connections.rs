@@ -27,7 +27,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 const RESTART_TIME_MAX: Duration = Duration::from_millis(1500);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// After those searches have found no node, new connections are reset at once for this long.
+/// After a search has waited in vain for at least `SLOW_SEARCH`, new connections are reset at once for `OUTAGE_MEMORY`. A
+/// search that is refused costs little, so each connection repeats it, and a package manager's retry finds a restarted node.
+const SLOW_SEARCH: Duration = Duration::from_secs(1);
 const OUTAGE_MEMORY: Duration = Duration::from_secs(30);
 
 /// The number of nodes that one connection tries. The limit protects against a node that fails after each search.
@@ -121,14 +123,15 @@ impl Relay {
             Target::NoneUntil(_) => Instant::now(),
         };
         loop {
-            let search = self.search.clone();
+            let (search, start) = (self.search.clone(), Instant::now());
             let choice = tokio::task::spawn_blocking(move || search()).await.ok()?;
             if let Some(node) = Node::from_choice(&choice) {
                 *target = Target::Node(node.clone());
                 return Some(node);
             }
             if Instant::now() >= deadline {
-                *target = Target::NoneUntil(Instant::now() + OUTAGE_MEMORY);
+                let memory = if start.elapsed() >= SLOW_SEARCH { OUTAGE_MEMORY } else { RETRY_PAUSE };
+                *target = Target::NoneUntil(Instant::now() + memory);
                 return None;
             }
             sleep(RETRY_PAUSE).await;

@@ -48,7 +48,7 @@ impl RunningRelay {
 
 fn origin_with_package(misbehaviour: Misbehaviour) -> (Origin, Vec<u8>) {
     let origin = Origin::start();
-    let bytes = [&b"!<arch>\n"[..], &pseudo_random_bytes(1, 3_000_001)].concat();
+    let bytes = pseudo_random_bytes(1, 3_000_001);
     origin.put(PACKAGE_PATH, Page::new(bytes.clone()).with_misbehaviour(misbehaviour));
     (origin, bytes)
 }
@@ -63,7 +63,7 @@ fn relay_delivers_a_miss_a_hit_and_a_range_through_a_forwarded_port_without_show
     node.wait_for_objects(1);
     assert!(relay.get_package(&origin, &[]).body == bytes);
     assert!(relay.get_package(&origin, &["Range: bytes=70001-2000000"]).body == bytes[70_001..=2_000_000]);
-    assert_eq!(origin.download_count(PACKAGE_PATH), 1);
+    assert_eq!(origin.body_bytes_sent(PACKAGE_PATH), bytes.len());
     assert!(link.has_seen_only_tls() && !link.sent_text().concat().contains("secret"));
 }
 
@@ -91,10 +91,27 @@ fn relay_resets_the_connections_of_a_frozen_node_and_continues_with_the_next_nod
     connection.send(probe);
     assert_eq!(connection.read_response(false).unwrap().status, 200);
 
-    site[0].signal("STOP");
+    site[0].signal("-STOP");
     connection.send(probe);
     assert!(connection.read_head().is_none());
     assert!(relay.get_package(&origin, &[]).body == bytes);
+}
+
+#[test]
+fn relay_finds_its_node_again_after_an_outage() {
+    let mut node = Node::start(&[], "");
+    let relay = RunningRelay::start(&[node.address()]);
+    let responds = || {
+        Command::new(imirror_binary())
+            .args(["client", "probe", &relay.address, "/-/proxy.pac"])
+            .status()
+            .unwrap()
+            .success()
+    };
+    node.stop();
+    assert!(!responds());
+    node.run();
+    wait_until(responds);
 }
 
 #[test]
