@@ -3,19 +3,22 @@
 use std::time::Duration;
 
 use imirror_common::node_list::{FIXED_LIST_QUERY, NODE_LIST_PATH, NodeList};
+use imirror_common::site_key::SiteKey;
 
 use super::probes::AddressProbes;
 use super::search::parse_node_list_response;
 use super::transport::{HostPort, Transport};
 use super::{DownloadRoute, NODE_SEARCH_TIMEOUT, NodeChoice};
 
+/// Prefers a node that still has `key`. Otherwise a node that moves to another site would take the client with it.
 pub(super) fn choose_first_responding_node(
     transport: &mut impl Transport,
+    key: Option<SiteKey>,
     nodes: &[HostPort],
     except: &[String],
 ) -> NodeChoice {
     let mut probes = AddressProbes::new(Some(format!("{NODE_LIST_PATH}?{FIXED_LIST_QUERY}")));
-    let chosen = find_first_responding(transport, &mut probes, nodes, except, NODE_SEARCH_TIMEOUT);
+    let chosen = find_first_responding(transport, &mut probes, key, nodes, except, NODE_SEARCH_TIMEOUT);
     let reason = match &chosen {
         Some((address, _)) => format!("Using {address}, the first node of the fixed list that responds."),
         None => "Downloads bypass the cache, because no node of the fixed list responds.".to_owned(),
@@ -29,10 +32,12 @@ pub(super) fn choose_first_responding_node(
     }
 }
 
-/// Contacts all `nodes` at once. Returns the address and the node list of the first one in their order that responds.
+/// Contacts all `nodes` at once. Returns the address and the node list of the first one in their order that responds
+/// with `key`, or else of the first one that announces a new key.
 pub(super) fn find_first_responding(
     transport: &mut impl Transport,
     probes: &mut AddressProbes<NodeList>,
+    key: Option<SiteKey>,
     nodes: &[HostPort],
     except: &[String],
     timeout: Duration,
@@ -40,12 +45,17 @@ pub(super) fn find_first_responding(
     for node in nodes {
         probes.start_for_host(transport, node);
     }
+    let mut first_with_new_key = None;
     for node in nodes {
         loop {
             let mut responses =
                 probes.probes_for_host(node).filter_map(|it| Some((it.address.to_string(), it.response()?)));
             if let Some((address, list)) = responses.find(|(address, _)| !except.contains(address)) {
-                return Some((address, list.clone()));
+                if key.is_none_or(|key| key == list.key) {
+                    return Some((address, list.clone()));
+                }
+                first_with_new_key.get_or_insert((address, list.clone()));
+                break;
             }
             drop(responses);
             if probes.now >= timeout || !probes.is_awaiting_host(node) {
@@ -54,5 +64,5 @@ pub(super) fn find_first_responding(
             probes.wait(transport, timeout, parse_node_list_response);
         }
     }
-    None
+    first_with_new_key
 }

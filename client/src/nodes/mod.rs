@@ -97,7 +97,7 @@ pub fn choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> NodeChoice
 fn try_choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> anyhow::Result<NodeChoice> {
     match source.read()? {
         NodeSettings::Unauthenticated(nodes) => {
-            Ok(fixed::choose_first_responding_node(&mut SocketTransport::new(None)?, &nodes, &query.except))
+            Ok(fixed::choose_first_responding_node(&mut SocketTransport::new(None)?, None, &nodes, &query.except))
         }
         NodeSettings::Site(pinned_site, state_directories) => {
             choose_node_of_pinned_site(&pinned_site, &state_directories, query)
@@ -114,7 +114,7 @@ fn choose_node_of_pinned_site(
     let mut state = saved_state.clone();
     let mut transport = SocketTransport::new(Some(state.key))?;
     let (choice, recorded_machine) = if pinned_site.is_fixed {
-        (fixed::choose_first_responding_node(&mut transport, &pinned_site.seeds, &query.except), None)
+        (fixed::choose_first_responding_node(&mut transport, Some(state.key), &pinned_site.seeds, &query.except), None)
     } else {
         search::find_best_node(&mut transport, pinned_site, &mut state, query, unix_time())
     };

@@ -267,7 +267,7 @@ pub(super) fn find_site_key(
 ) -> anyhow::Result<SiteKey> {
     let mut probes = AddressProbes::new(Some(NODE_LIST_PATH.to_owned()));
     let timeout = if key.is_some() { NODE_SEARCH_TIMEOUT } else { SITE_KEY_REQUEST_TIMEOUT };
-    if let Some((_, list)) = find_first_responding(transport, &mut probes, seeds, &[], timeout) {
+    if let Some((_, list)) = find_first_responding(transport, &mut probes, None, seeds, &[], timeout) {
         return Ok(key.unwrap_or(list.key));
     }
     if let Some(probe) = probes.all.iter().find(|probe| probe.outcome == Some(Err(OTHER_KEY_MESSAGE.to_owned()))) {

@@ -359,12 +359,17 @@ fn first_responding_node_of_a_fixed_node_list_is_chosen() {
     let chosen = |simulation: &SimulatedNetwork| {
         fixed::choose_first_responding_node(
             &mut simulation.connect(&SimulatedClient::with_ip("10.0.1.100")),
+            Some(signing_key_from_seed(1).public_key()),
             &nodes,
             &[],
         )
         .route
     };
     assert_eq!(chosen(&simulation), route_through_node("10.0.1.1"));
+    let moved = |ip| SimulatedServer { key: 2, former_key: Some(1), ..SimulatedServer::node(ip) };
+    for (second, expected) in [(SimulatedServer::node("10.0.1.2"), "10.0.1.2"), (moved("10.0.1.2"), "10.0.1.1")] {
+        assert_eq!(chosen(&SimulatedNetwork::new(vec![moved("10.0.1.1"), second])), route_through_node(expected));
+    }
     (simulation.servers[0].behaviour, simulation.servers[1].behaviour) =
         (ServerBehaviour::Hangs, ServerBehaviour::Status(200));
     assert_eq!(chosen(&simulation), route_through_node("10.0.1.3"));

@@ -35,7 +35,7 @@ pub struct Args {
     /// Listen on this loopback address, unless systemd passes sockets (repeatable)
     #[arg(long, value_name = "[NAME=]ADDRESS", default_value = crate::PROXY_ADDRESS, value_parser = parse_listen_address)]
     listen: Vec<(ListenerRole, SocketAddr)>,
-    /// Use this node instead of the nodes that imirror-setup has configured (repeatable)
+    /// Use this node, without verifying its key, instead of the nodes that imirror-setup has configured (repeatable)
     #[arg(long = "node", value_name = "HOST:PORT", value_parser = parse_node_address)]
     nodes: Vec<String>,
     /// Cache Python index pages in this directory, so that they can be revalidated
