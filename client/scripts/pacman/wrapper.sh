@@ -110,7 +110,7 @@ generate_settings() {
 
 # Appends one line from `pacman-conf` to the generated configuration.
 # Reads $line. Sets $settings, and the parser's state: $section, $key, $level, $default_level, $servers,
-# $omitted, $root_directory.
+# $omitted, $root_directory, $transfer_obstacle.
 add_setting() {
   # If the previous line was an omitted default directory and this line has the same key, restore the omitted line.
   # Otherwise this value would replace the default instead of adding to it.
@@ -136,6 +136,7 @@ add_setting() {
     # option, because -q works only as the first.
     'XferCommand = curl '* | 'XferCommand = /'*'/curl '*)
       case $line in *' -- '*) line="${line%% -- *} -L -- ${line#* -- }" ;; *) line="$line -L" ;; esac
+      ! sets_own_proxy_exceptions || transfer_obstacle="the proxy of curl would get the requests. Add 127.0.0.1 to its noproxy"
       ;;
     'SigLevel = '*) level="$level ${line#*= }" ;;
     'Server = '*) servers=$servers${line#*= }$newline && return 0 ;;
@@ -143,8 +144,16 @@ add_setting() {
   key=${line%%=*} settings=$settings$line$newline
 }
 
+transfer_obstacle=''
+# Succeeds if curl could send the relay's URLs to a proxy, because its option `noproxy` overrides the variable `no_proxy`.
+# Reads $line, $HOME.
+sets_own_proxy_exceptions() {
+  { printf '%s\n' "$line" && cat "${HOME:-/root}/.curlrc" "${HOME:-/root}/.config/curlrc"; } |
+    grep '^[^#]*noproxy' | grep -qv -e '127\.0\.0\.1' -e '[*]'
+} 2>/dev/null
+
 # Appends the translated servers of the repository that has just ended, after its `#+` or `#-` comment.
-# Reads $section, $level, $default_level, $IMIRROR_CHECK. Sets $settings, $is_signed, $repository_name, $node,
+# Reads $section, $level, $default_level, $transfer_obstacle, $IMIRROR_CHECK. Sets $settings, $is_signed, $repository_name, $node,
 # $names_run, $kept_since and $unsigned_servers, and clears $servers.
 add_servers() {
   [ -n "$servers" ] || return 0
@@ -153,7 +162,8 @@ add_servers() {
   ! needs_early_signature "${level:-$default_level}" || names_run=yes
   limit_old_copies
   requires_signatures "${level:-$default_level}" || is_signed='' unsigned_servers=$unsigned_servers$servers
-  if split_lines "$servers" for_each_entry add_server; then
+  why=${transfer_obstacle:-${why:-}}
+  if [ -z "$transfer_obstacle" ] && split_lines "$servers" for_each_entry add_server; then
     [ -z "${IMIRROR_CHECK:-}" ] || split_lines "$servers" find_url_to_check "$section.db"
     settings="$settings#+ $section $file_url$newline$server_lines"
   else
