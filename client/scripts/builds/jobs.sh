@@ -18,11 +18,15 @@ stage_job_hooks() {
   [ -z "$(print_exclusions)" ] || write "$JOB_HOOKS/exclusions" 644 print_exclusions
 }
 
-# Prints the `key =` line that this run has pinned. --status pins nothing, and reads the installed line.
-# Reads $action, $work.
+# Prints the `key =` line for jobs, which cannot save a new key themselves. --status pins nothing.
+# Reads $action, $work, $trusted_key.
 print_pinned_key() {
-  if [ "$action" = status ]; then grep '^key' "$root$HERE/site"; else grep '^key' "$work/site"; fi
-} 2>/dev/null
+  if [ "$action" = status ]; then
+    [ -e "$root$HERE/site" ] && say "key = $(print_installed_key)"
+  else
+    [ -s "$work/site" ] && say "key = $trusted_key"
+  fi
+}
 
 # Reads the variables of `print_pinned_key` and `print_job_nodes`.
 print_job_site() {

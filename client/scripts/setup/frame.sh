@@ -39,7 +39,7 @@ main() {
 '
   work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
   no_binary='' is_any_installed='' is_any_working='' is_accepted=''
-  dry_run='' json='' download='' is_state_new='' chosen='' left_out='' test_node=''
+  dry_run='' json='' download='' is_state_new='' chosen='' left_out='' test_node='' trusted_key=''
   find_source_port
   use_package "$@"
   trap clean_up EXIT
@@ -172,8 +172,10 @@ set_up() {
   stage_file_list
   stage_shared_files
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
-  # The hooks of build steps must match the binary, which any run can replace.
-  if is_listed builds "$known_families" && ! is_listed builds "${families:-$FAMILIES}"; then prepare builds; fi
+  # All hooks must match the binary and the settings, which any run can replace.
+  for name in $known_families; do
+    if is_listed "$name" "$FAMILIES" && ! is_listed "$name" "${families:-$FAMILIES}"; then prepare "$name"; fi
+  done
   remove_obsolete_files
   if [ -n "$dry_run" ]; then
     for family in $chosen; do report_family; done
@@ -214,13 +216,17 @@ set_up() {
 
 # Stages the files that all package managers and tools share: this script and its manual page, the imirror binary, the
 # site key, the node list, the --base URLs and the exclusions.
-# Reads $nodes and $package. Sets $family, and $bases if --base was not given.
+# Reads $nodes, $trusted_key and $package. Sets $family, and $bases if --base was not given.
 stage_shared_files() {
   family=-
   stage_script_copy
   [ -n "$package" ] || write "$MANUAL_PAGE" 644 manual_page
   stage_binary
-  [ ! -s "$work/site" ] || write "$HERE/site" 644 cat "$work/site"
+  if [ -s "$work/site" ]; then
+    write "$HERE/site" 644 cat "$work/site"
+  elif [ -n "$trusted_key" ]; then
+    write "$HERE/site-key" 644 say "# $OURS.${newline}key = $trusted_key"
+  fi
   ! accepts_plain_http || write "$HERE/plain-http" 644 say "# $OURS. HTTPS repositories may use plain HTTP to a node."
   # shellcheck disable=SC2086
   write "$HERE/nodes" 644 printf '%s\n' $nodes

@@ -173,20 +173,35 @@ is_pin_current() {
   if has_automatic_list; then [ -n "$site_nodes" ]; else [ -n "$fixed_nodes" ]; fi
 }
 
+# Prints the key that the installed setup trusts: the one that the binary has adopted after a change of the token, or else
+# the pinned one. A setup without a binary keeps its key in a file of its own.
+print_installed_key() (
+  key=$(sed -n 's/^key *= *//p' "$root$HERE/site" "$root$HERE/site-key")
+  ! grep -qF "\"pinned_key\": \"$key\"" "$root$STATE/state.json" ||
+    key=$(sed -n 's/^  "key": "\([A-Za-z0-9_-]*\)",$/\1/p' "$root$STATE/state.json")
+  say "$key"
+) 2>/dev/null
+
 # Writes the site key to pin into $work/site. A client without a key has a fixed list, and reaches its nodes over plain HTTP.
-# Reads $site_nodes, $fixed_nodes, $site_key, $nodes, $alive, $binary and $may_download. Sets $is_following.
+# Only a machine that has never had a key trusts whichever node responds.
+# Reads $site_nodes, $fixed_nodes, $site_key, $nodes, $alive, $binary and $may_download. Sets $is_following, $trusted_key.
 pin_site() {
+  trusted_key=${site_key:-$(print_installed_key)}
   # shellcheck disable=SC2086
   if [ -z "$binary$may_download" ]; then
     return 0
   elif is_pin_current; then
+    trusted_key=$(print_installed_key)
     cp "$root$HERE/site" "$work/site" || no_room
   elif [ -z "$binary" ]; then
     return 0
-  elif ! "$binary" client pin ${site_key:+--key="$site_key"} ${fixed_nodes:+--fixed} $nodes \
+  elif "$binary" client pin ${trusted_key:+--key="$trusted_key"} ${fixed_nodes:+--fixed} $nodes \
     >"$work/site" 2>"$work/error" </dev/null; then
+    trusted_key=$(sed -n 's/^key = //p' "$work/site")
+    report_nodes_of_other_sites
+  else
     why=$(sed 's/^imirror: //' "$work/error")
-    [ -z "$site_key" ] || fail "nothing was changed: $why"
+    [ -z "$trusted_key" ] || fail "nothing was changed: $why. To trust another site, add --site-key KEY"
     [ -n "$alive$fixed_nodes" ] || fail "nothing was changed: no node responds at $(names "$nodes"). To set up this \
 machine while its site is unreachable, specify the site key too (--site-key)." $EXIT_NO_NODE
     : >"$work/site"
@@ -199,8 +214,19 @@ machine while its site is unreachable, specify the site key too (--site-key)." $
   note 'This machine updates its node list automatically, so it will also use nodes that are added later.'
 }
 
-# Succeeds if the administrator has accepted plain HTTP for HTTPS repositories, now or earlier, and it is still needed.
-# Reads $may_download.
+# Warns about each responding node that this machine will refuse.
+# Reads $responding, $trusted_key, $binary.
+report_nodes_of_other_sites() {
+  case $responding in *' '*) ;; *) return 0 ;; esac
+  for node in $responding; do
+    "$binary" client pin --key="$trusted_key" "$node" >/dev/null 2>&1 </dev/null ||
+      warn "$node will not be used, because it belongs to another site. Join the nodes with \`sudo imirror join TOKEN\`"
+  done
+}
+
+# Succeeds if the administrator has accepted plain HTTP for HTTPS repositories, and it is still needed. An earlier consent
+# ends with a new setup command, which brings the site key.
+# Reads $may_download, $site_key.
 accepts_plain_http() {
-  [ ! -s "$work/site" ] && { [ -z "$may_download" ] || [ -e "$root$HERE/plain-http" ]; }
+  [ ! -s "$work/site" ] && { [ -z "$may_download" ] || { [ -z "$site_key" ] && [ -e "$root$HERE/plain-http" ]; }; }
 }

@@ -210,6 +210,26 @@ fn compressed_binary_is_preferred_and_the_plain_binary_is_the_fallback() {
 }
 
 #[test]
+fn site_key_outlasts_a_damaged_download_of_the_binary() {
+    let machine = apt_machine();
+    let node = FakeNodeServingBinary::start(FAKE_BINARY.as_bytes(), b"damaged");
+    assert_eq!(machine.run_script(&node.script.replace("KEY=right", "KEY=earlier"), &["sh"], "").0, 0);
+    machine.install_fake_program("imirror", FAKE_BINARY);
+    let (code, output) = machine.run_setup(&format!("--binary {}", machine.path("bin/imirror").display()));
+    assert!(code == 1 && output.contains("belongs to another site"), "{output}");
+}
+
+#[test]
+fn setup_of_one_package_manager_renews_the_hooks_of_the_others() {
+    let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    assert_eq!(node.run_setup_script(&machine, "--family apt").0, 0);
+    let newer = node.script.replace("$SESSION_ENDED", "$NEWER_NAME");
+    assert_eq!(machine.run_script(&newer, &["sh"], "--family pacman").0, 0);
+    assert!(machine.read("usr/local/lib/imirror/apt/transport.pl").contains("$NEWER_NAME"));
+}
+
+#[test]
 fn failed_upgrade_keeps_the_installed_binary() {
     let machine = apt_machine();
     assert_eq!(FakeNodeServingBinary::start_with_valid_binary().run_setup_script(&machine, "").0, 0);
@@ -234,6 +254,8 @@ fn wrong_site_key_changes_nothing_and_a_fixed_node_list_is_pinned_too() {
     machine.write(PINNED_SITE_FILE_PATH, b"key = earlier\n");
     assert_eq!(machine.run_setup(&format!("--site {}", node.address)).0, 0);
     assert_eq!(machine.read(PINNED_SITE_FILE_PATH), "key = earlier\n");
+    let (code, output) = machine.run_setup(&format!("--node {}", node.address));
+    assert!(code == 1 && output.contains("add --site-key"), "{output}");
     assert_eq!(node.run_setup_script(&machine, &format!("--node {}", node.address)).0, 0);
     assert_eq!(machine.read(PINNED_SITE_FILE_PATH), "key = right\nfixed = true\n");
 }

@@ -621,7 +621,8 @@ fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
     );
     // The fake node confirms every request, so a failure can only come from the binary.
     for (probe_status, expected) in [(0, "0"), (3, "1"), (5, "1"), (2, "0")] {
-        fs::write(&binary, format!("#!/bin/sh\n[ $2 = choose ] || exit {probe_status}\necho {node}\n")).unwrap();
+        fs::write(&binary, format!("#!/bin/sh\n[ $2 = relay ] || exit {probe_status}\necho {node} lab1:3142\n"))
+            .unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
         for shell in SHELLS {
             assert_eq!(run_with_interpreter(shell, &code, Stdio::null()).trim_end(), expected, "{shell:?}");
@@ -764,7 +765,7 @@ fn report_to_a_hanging_node_keeps_neither_the_script_nor_its_output_open() {
     for shell in SHELLS {
         let work = tempfile::tempdir().unwrap();
         let script = format!(
-            "{functions}work='{}' alive=node; : >$work/known_failed; exec 8>&1
+            "{functions}work='{}'; connect_to_node() {{ node=node; }}; : >$work/known_failed; exec 8>&1
             get() {{ while [ -d $work ]; do sleep 1; done; }}
             send_repository_report; echo $? $counts",
             work.path().display()

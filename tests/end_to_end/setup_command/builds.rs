@@ -26,7 +26,7 @@ const JOB_OPTIONS: &str = "--volume /usr/local/lib/imirror/builds/job:/dev/.imir
 const JOB_VOLUME: &str = "/usr/local/lib/imirror/builds/job:/dev/.imirror:ro";
 const JOB_FIRST_LINE: &str = "test ! -r /dev/.imirror/bash-env || . /dev/.imirror/bash-env";
 const JOB_SCRIPT: &str = "{ dnf5 -y install imirror-hello; apk update; apk add second; } </dev/null
-test ! -w /dev/.imirror/nodes; rm -r /usr/bin/curl /usr/share/hello; apt-get update; apt-get install -y imirror-hello";
+test ! -w /dev/.imirror/site; rm -r /usr/bin/curl /usr/share/hello; apt-get update; apt-get install -y imirror-hello";
 
 /// Each base image, with its steps for the comparison.
 const AWKWARD_BUILDS: [(&str, &str); 2] = [
