@@ -15,7 +15,8 @@ has_new_relay=''
 for_each_run() { # CACHE COMMAND
   for file in "$1"/imirror-*; do
     case $file in *.list | *.list.* | *.solv | *.solvx) continue ;; esac
-    [ -f "$file" ] && read -r node run directory own_metadata run_node <"$file" || continue
+    [ -f "$file" ] || continue
+    read -r node run directory own_metadata run_node <"$file" || continue
     [ -z "$has_new_relay" ] || if [ "$run_node" = "$node_name" ]; then node=$new_relay; else node=$NO_RELAY; fi
     "$2"
   done

@@ -172,9 +172,8 @@ set_up() {
   stage_file_list
   stage_shared_files
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
-  # All hooks must match the binary and the settings, which any run can replace.
   for name in $known_families; do
-    if is_listed "$name" "$FAMILIES" && ! is_listed "$name" "${families:-$FAMILIES}"; then prepare "$name"; fi
+    if ! is_listed "$name" "${families:-$FAMILIES}" && needs_renewal "$name"; then prepare "$name"; fi
   done
   remove_obsolete_files
   if [ -n "$dry_run" ]; then
@@ -212,6 +211,13 @@ set_up() {
   finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
   [ "$action" != check ] || [ -n "$alive" ] || fail "no node responds at $(names "$nodes")" $EXIT_NO_NODE
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
+}
+
+# Succeeds if a family that --family leaves out must be set up too, because its hooks would not match the binary. Those of
+# `builds` contain a copy of the binary and the key, which any run can replace.
+needs_renewal() { # FAMILY
+  is_listed "$1" "$FAMILIES" || return
+  [ "$1" = builds ] || { [ -n "${IMIRROR_SCRIPT:-}" ] && ! grep -qsx "IMIRROR_SCRIPT=$IMIRROR_SCRIPT" "$root$SELF"; }
 }
 
 # Stages the files that all package managers and tools share: this script and its manual page, the imirror binary, the

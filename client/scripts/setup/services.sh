@@ -41,7 +41,7 @@ BindPaths=-$copy:$shown${line:+$newline$line}"
   say "$family $service $shown" >>"$work/bound"
   unit "$copier.service" "[Unit]
 Description=Copy of $shown that uses an IntelligentMirror node
-StartLimitIntervalSec=0${relay_unit:+${newline}After=$relay_unit}
+StartLimitIntervalSec=0${relay_unit:+${newline}Wants=$relay_unit${newline}After=$relay_unit}
 
 [Service]
 Type=oneshot$relay_lines

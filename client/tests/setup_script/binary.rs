@@ -220,11 +220,11 @@ fn site_key_outlasts_a_damaged_download_of_the_binary() {
 }
 
 #[test]
-fn setup_of_one_package_manager_renews_the_hooks_of_the_others() {
+fn setup_of_a_new_version_for_one_package_manager_renews_the_hooks_of_the_others() {
     let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
     let node = FakeNodeServingBinary::start_with_valid_binary();
     assert_eq!(node.run_setup_script(&machine, "--family apt").0, 0);
-    let newer = node.script.replace("$SESSION_ENDED", "$NEWER_NAME");
+    let newer = node.script.replace("$SESSION_ENDED", "$NEWER_NAME").replacen("IMIRROR_SCRIPT=", "IMIRROR_SCRIPT=0", 1);
     assert_eq!(machine.run_script(&newer, &["sh"], "--family pacman").0, 0);
     assert!(machine.read("usr/local/lib/imirror/apt/transport.pl").contains("$NEWER_NAME"));
 }

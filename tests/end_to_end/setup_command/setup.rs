@@ -446,9 +446,13 @@ fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
 fn apt_continues_with_another_node_when_its_node_stops() {
     for (system, is_killed) in ClientDistribution::BOTH.into_iter().flat_map(|it| [(it, true), (it, false)]) {
         let mut lab = AptFixture::with_distribution(system);
-        let second = Node::start(&[lab.origin.address()], "");
+        let site = run_command(&mut lab.node.command(&["site", "show", "--json"]));
+        let site: serde_json::Value = serde_json::from_str(&site).unwrap();
+        let second = Node::new(reserve_loopback_port(), &[lab.origin.address()], "");
+        let mut second = second.with_env_var("IMIRROR_SITE_TOKEN", site["token"].as_str().unwrap());
+        second.run();
         let nodes = format!("{} {}", lab.node.address(), second.address());
-        lab.client.sh(&format!("cd /usr/local/lib/imirror; rm -f site; printf '%s\\n' {nodes} >nodes"));
+        lab.client.sh(&format!("cd /usr/local/lib/imirror; ./imirror client pin --fixed {nodes} >site"));
         let page = lab.origin.page(PACKAGE_PATH);
         lab.origin.put(PACKAGE_PATH, page.clone().with_misbehaviour(Misbehaviour::NoResponse));
         std::thread::scope(|scope| {

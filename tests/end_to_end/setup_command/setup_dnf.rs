@@ -296,11 +296,7 @@ fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_re
     ] {
         let copies =
             lab.client.sh(&format!("{change}; cat $(/usr/local/lib/imirror/dnf-copies | cut -d , -f 1)/lab.repo"));
-        assert_eq!(
-            copies.lines().filter(|line| line.contains(&lab.node.address())).count(),
-            by_node,
-            "{change}: {copies}"
-        );
+        assert_eq!(copies.lines().filter(|line| line.contains("/-/live/")).count(), by_node, "{change}: {copies}");
     }
 }
 
@@ -571,24 +567,16 @@ fn dnf_hook_maps_a_listed_mirror_whose_url_has_a_release_variable_and_an_at_sign
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn dnf5_without_its_wrapper_uses_the_node_only_if_its_proxy_forwards_the_requests() {
+fn dnf5_without_its_wrapper_sends_no_request_for_the_node_to_its_proxy() {
     let lab = DnfFixture::new(ClientDistribution::Today);
     let proxy = Origin::start();
-    lab.client.sh(&format!(
-        "printf 'proxy={}\\nproxy_auth_method=basic\\nproxy_username=me\\nproxy_password=a@\"}}/b' >>/etc/dnf/dnf.conf",
-        proxy.url("")
-    ));
+    lab.client.sh(&format!("echo proxy={} >>/etc/dnf/dnf.conf", proxy.url("")));
     let check = |program| lab.client.sh(&format!("IMIRROR_CHECK=yes {program} --releasever=1 repolist 2>&1"));
-    let output = check("dnf");
-    assert!(output.contains(&format!("lab1 the proxy {} does not forward", proxy.url(""))), "{output}");
-    let probe = format!("http://{}/-/proxy.pac", lab.node.address());
-    assert_eq!(proxy.requests(&probe).len(), 1);
-    assert_eq!(proxy.requests(&probe)[0].headers["proxy-authorization"], "Basic bWU6YUAifS9i");
-
     lab.client.sh("imirror-setup --family dnf");
     assert!(check("dnf").contains("lab1 comes from"));
-    proxy.put(&probe, Page::new(b"FindProxyForURL".to_vec()));
-    assert!(check("/usr/bin/dnf5").contains("lab1 comes from"));
+    let output = check("/usr/bin/dnf5");
+    assert!(output.contains(&format!("lab1 the proxy {} would get the requests", proxy.url(""))), "{output}");
+    assert!(proxy.all_requests().iter().all(|request| !request.path.contains("/-/")));
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn clients_behind_a_strict_proxy_use_the_node_and_fall_back_through_the_proxy() 
     server.shell("curl -fsS --noproxy '*' -o /dev/null http://localhost:3142/-/setup");
     let shown = server.shell("imirror site show");
     let curl = insert_pin(&readme_command("curl -fsSk "), &shown) + " -s --";
-    let wget = shown.lines().find(|line| line.contains(" wget ")).unwrap().to_owned();
+    let wget = shown.lines().find(|line| line.contains("--site-key")).unwrap().to_owned();
     let cases = [
         (ClientDistribution::Stable, PUBLIC_MIRROR, &wget),
         (ClientDistribution::Stable, INTERNAL_MIRROR, &wget),

@@ -168,17 +168,14 @@ fn apt_gets_a_cached_package_without_any_request_to_the_mirror() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn dnf_uses_the_node_with_a_broken_binary_and_with_damaged_hashes() {
+fn dnf_uses_the_node_with_damaged_hashes() {
     let lab = HooksFixture::new("bash");
     lab.client.sh(DNF_DOWNLOAD_SCRIPT);
     for damage in [
-        "rm -f imirror",
-        "printf '#!/bin/sh\\necho nonsense\\nexit 7\\n' >imirror; chmod 755 imirror",
-        "printf '\\177ELF' >imirror",
         "sed -i 's,> .*,> ../../..,' /run/imirror-client/dnf-hashes",
         "rm -r /run/imirror-client; : >/run/imirror-client",
     ] {
-        lab.client.sh(&format!("cd /usr/local/lib/imirror; : >site; {damage}"));
+        lab.client.sh(damage);
         lab.client.sh(DNF_DOWNLOAD_SCRIPT);
         assert_eq!(lab.direct_request_count(), 0, "{damage}");
     }

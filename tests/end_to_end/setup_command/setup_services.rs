@@ -158,9 +158,8 @@ impl PackageServicesFixture {
     /// node, and until systemd is watching the file for changes again.
     fn wait_for_repo_file_copy(&self, file: &str, by_node: usize) {
         let done = format!(
-            "[ $(grep -c ^baseurl=http://{} /run/imirror-client/dnf/repos.d{file}) = {by_node} ]
-             [ $(systemctl show --value -p SubState imirror-dnf.path) = waiting ]",
-            self.node.address()
+            "[ $(grep -c ^baseurl=http://127.0.0.1: /run/imirror-client/dnf/repos.d{file}) = {by_node} ]
+             [ $(systemctl show --value -p SubState imirror-dnf.path) = waiting ]"
         );
         self.client.wait_for("the copy has followed", || self.client.shell_succeeds(&done));
     }
@@ -482,8 +481,11 @@ fn packagekit_uses_the_node_with_current_pacman_settings() {
         lab.client.shell(&format!("systemctl stop packagekit; {change}"));
         let mirror = format!("{}/{server}", lab.origin.address());
         assert_eq!(
-            lab.run_in_service_namespace("packagekit", "grep -m 2 ^Server /etc/pacman.conf"),
-            format!("Server = http://{}/-/live/{mirror}\nServer = http://{mirror}\n", lab.node.address())
+            lab.run_in_service_namespace(
+                "packagekit",
+                "grep -m 2 ^Server /etc/pacman.conf | sed s/127.0.0.1:7../RELAY/"
+            ),
+            format!("Server = http://RELAY/-/live/{mirror}\nServer = http://{mirror}\n")
         );
     }
 }
@@ -516,8 +518,7 @@ fn pamac_uses_the_node_and_can_write_its_settings() {
     assert!(lab.read("/etc/pacman.conf").contains("IgnorePkg"));
     lab.client.shell("systemctl stop pamac-daemon");
     assert!(!lab.bypasses_node("/two/lab.db", refresh));
-    // This repository is now protected by HTTPS but not by a signature, so it must bypass the cache, which clients
-    // reach over plain HTTP.
+    // This repository is now protected by HTTPS but not by a signature, so it must bypass the cache.
     lab.client.shell(&format!("systemctl stop pamac-daemon; sed -i s,http:,https:, {MIRROR_LIST_PATH}"));
     assert_eq!(
         lab.run_in_service_namespace("pamac-daemon", &format!("grep ^Server {MIRROR_LIST_PATH}")),

@@ -530,7 +530,7 @@ fn repeated_pacman_run_starts_the_binary_once_and_reads_its_settings_only_after_
           chmod +x $program
         done"#);
     let calls_after = |change: &str| client.sh(&format!("{change}; : >/calls; pacman -Sy >/dev/null; cat /calls"));
-    let binary_calls = "imirror choose\n";
+    let binary_calls = "imirror relay\n";
     let all_calls = format!("pacman-conf\n{binary_calls}");
     for (change, expected) in [
         (
