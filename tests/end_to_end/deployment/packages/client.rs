@@ -234,6 +234,7 @@ fn ansible_role_installs_an_unsigned_rpm_only_on_request() {
         // Ansible would detect apt, because the machine is based on Debian.
         "ansible_facts": { "pkg_mgr": "dnf" },
         "imirror_client_site": [fixture.first.address()],
+        "imirror_client_site_key": fixture.first_node_site_info()["key"],
         "imirror_client_package": fixture.build_client_package("0.1.0"),
     });
     let output = run_failing_playbook(machine, &variables);
