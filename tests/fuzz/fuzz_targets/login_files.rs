@@ -13,7 +13,7 @@ const SECRET: &str = "hunter2";
 
 fuzz_target!(|input: &str| {
     let Some((requested, text)) = input.split_once('\n') else { return };
-    let converted = convert_to_url_file(text);
+    let converted = convert_to_url_file(text.as_bytes());
     let converted = converted.map(|file| parse_url_file(&file).expect("the node rejects a converted file"));
     for result in [converted, parse_url_file(text)] {
         match result {

@@ -13,14 +13,19 @@ const DROP_IN_DIRS: [&str; 2] = ["usr/share/dnf5/libdnf.conf.d", "etc/dnf/libdnf
 const OVERRIDE_DIRS: [&str; 2] = ["usr/share/dnf5/repos.override.d", "etc/dnf/repos.override.d"];
 const DEFAULT_REPOSDIR: &str = "/etc/yum.repos.d,/etc/yum/repos.d,/etc/distro.repos.d,/usr/share/dnf5/repos.d";
 
+/// The values of `proxy` that turn it off.
+const NO_PROXY: [&str; 2] = ["", "_none_"];
+
 pub(super) struct DnfSettings {
     main: BTreeMap<String, String>,
     enabled_repositories: Vec<Section>,
 }
 
-struct Section {
+pub(in crate::cli) struct Section {
     name: String,
-    options: BTreeMap<String, String>,
+    pub(in crate::cli) options: BTreeMap<String, String>,
+    /// The number of the line that sets `baseurl`.
+    pub(in crate::cli) baseurl_line: usize,
 }
 
 impl DnfSettings {
@@ -38,23 +43,31 @@ impl DnfSettings {
         for dir in dirs.filter_map(|dir| dir.strip_prefix('/')) {
             repositories.extend(read_dirs(root, &[dir], "repo"));
         }
-        for Section { name: pattern, options } in read_dirs(root, &OVERRIDE_DIRS, "repo") {
+        for Section { name: pattern, options, .. } in read_dirs(root, &OVERRIDE_DIRS, "repo") {
             for repository in repositories.iter_mut().filter(|it| it.matches(&pattern)) {
                 repository.options.extend(options.clone());
             }
         }
-        repositories.retain(|it| !it.has_value("enabled", &["0", "false", "no", "off"]));
+        repositories.retain(Section::is_enabled);
         Self { main, enabled_repositories: repositories }
     }
 
-    /// Returns the URL of the proxy in `[main]`, with its login unless that is not UTF-8. The proxy test then asks for it.
+    /// Returns the URL of the proxy in `[main]`, or else of the first repository that has one, as all of
+    /// subscription-manager's do. It includes the login unless that is not UTF-8. The proxy test then asks for it.
     pub(super) fn proxy(&self) -> Option<String> {
-        let mut url: ProxyUrl = self.main.get("proxy")?.parse().ok()?;
-        let encoded = |name: &str| Some(utf8_percent_encode(self.main.get(name)?, NON_ALPHANUMERIC).to_string());
+        let repositories = self.enabled_repositories.iter().map(|repository| &repository.options);
+        let has_proxy = |options: &&BTreeMap<String, String>| {
+            options.get("proxy").is_some_and(|proxy| !NO_PROXY.contains(&proxy.as_str()))
+        };
+        let options = std::iter::once(&self.main).chain(repositories).find(has_proxy)?;
+        let option = |name: &str| options.get(name).or_else(|| self.main.get(name));
+
+        let mut url: ProxyUrl = option("proxy")?.parse().ok()?;
+        let encoded = |name: &str| Some(utf8_percent_encode(option(name)?, NON_ALPHANUMERIC).to_string());
         if let Some(user) = encoded("proxy_username").filter(|user| !user.is_empty()) {
             url.login = Some(format!("{user}:{}", encoded("proxy_password").unwrap_or_default()));
         }
-        let is_altered = |name: &str| self.main.get(name).is_some_and(|it| it.contains(char::REPLACEMENT_CHARACTER));
+        let is_altered = |name: &str| option(name).is_some_and(|it| it.contains(char::REPLACEMENT_CHARACTER));
         url.login.take_if(|_| ["proxy", "proxy_username", "proxy_password"].into_iter().any(is_altered));
         Some(url.to_full_url(DEFAULT_HTTP_PROXY_PORT))
     }
@@ -66,11 +79,19 @@ impl DnfSettings {
 
     /// Returns the URLs of the repositories that turn off the proxy.
     pub(super) fn direct_urls(&self) -> impl Iterator<Item = &str> {
-        self.enabled_repositories.iter().filter(|it| it.has_value("proxy", &["", "_none_"])).flat_map(Section::urls)
+        self.enabled_repositories.iter().filter(|it| it.has_value("proxy", &NO_PROXY)).flat_map(Section::urls)
     }
 }
 
 impl Section {
+    pub(in crate::cli) fn is_enabled(&self) -> bool {
+        !self.has_value("enabled", &["0", "false", "no", "off"])
+    }
+
+    pub(in crate::cli) fn list(&self, key: &str) -> impl Iterator<Item = &str> {
+        self.options.get(key).into_iter().flat_map(|value| value.split([',', ' '])).filter(|item| !item.is_empty())
+    }
+
     fn has_value(&self, key: &str, values: &[&str]) -> bool {
         self.options.get(key).is_some_and(|value| values.contains(&value.to_ascii_lowercase().as_str()))
     }
@@ -83,8 +104,7 @@ impl Section {
 
     /// Omits `gpgkey`, which often still names the distribution's server after the packages have moved to another.
     fn urls(&self) -> impl Iterator<Item = &str> {
-        let values = ["baseurl", "metalink", "mirrorlist"].into_iter().filter_map(|key| self.options.get(key));
-        values.flat_map(|value| value.split([',', ' '])).filter(|url| !url.is_empty())
+        ["baseurl", "metalink", "mirrorlist"].into_iter().flat_map(|key| self.list(key))
     }
 }
 
@@ -97,25 +117,44 @@ fn read_dirs(root: &Path, dirs: &[&str], extension: &str) -> Vec<Section> {
 }
 
 fn read_file(path: &Path) -> Vec<Section> {
-    let bytes = fs::read(path).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
+    parse_sections(&String::from_utf8_lossy(&fs::read(path).unwrap_or_default()))
+}
+
+/// Parses one file, or several that follow each other.
+pub(in crate::cli) fn parse_sections(text: &str) -> Vec<Section> {
     let mut sections: Vec<Section> = Vec::new();
     let mut key = "";
-    for line in text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim_start().starts_with(['#', ';'])) {
-        if let Some((name, _)) = line.trim_start().strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            sections.push(Section { name: name.into(), options: BTreeMap::new() });
+    for (number, line) in (1..).zip(text.lines().map(|line| line.trim_start_matches('\u{feff}'))) {
+        if line.trim_ascii_start().starts_with(['#', ';']) {
             continue;
         }
-        let Some(Section { options, .. }) = sections.last_mut() else { continue };
+        if let Some((name, _)) = line.trim_ascii_start().strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            sections.push(Section { name: name.into(), options: BTreeMap::new(), baseurl_line: 0 });
+            continue;
+        }
+        let Some(Section { options, baseurl_line, .. }) = sections.last_mut() else { continue };
         if line.starts_with([' ', '\t'])
             && let Some(value) = options.get_mut(key)
         {
-            *value = format!("{value} {}", line.trim()).trim().to_owned();
+            let continuation = line.trim_ascii();
+            if !value.is_empty() && !continuation.is_empty() {
+                value.push(' ');
+            }
+            value.push_str(continuation);
         } else if let Some((name, value)) = line.split_once('=') {
-            key = name.trim();
-            let value = value.trim();
-            let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
-            options.insert(key.into(), unquoted.unwrap_or(value).into());
+            key = name.trim_ascii();
+            options.insert(key.into(), value.trim_ascii().into());
+            if key == "baseurl" {
+                *baseurl_line = number;
+            }
+        }
+    }
+
+    // Quotes can enclose several lines.
+    for value in sections.iter_mut().flat_map(|section| section.options.values_mut()) {
+        let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+        if let Some(unquoted) = unquoted {
+            *value = unquoted.to_owned();
         }
     }
     sections
@@ -153,5 +192,17 @@ mod tests {
         assert_eq!(settings.proxy().unwrap(), "http://ann:a%40b@example.org:3128");
         assert_eq!(Vec::from_iter(settings.urls()), ["http://a", "http://b", "http://c"]);
         assert_eq!(Vec::from_iter(settings.direct_urls()), ["http://a", "http://b"]);
+    }
+
+    #[test]
+    fn proxy_of_an_enabled_repository_counts_unless_main_has_one() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("etc/dnf")).unwrap();
+        let repositories = "[off]\nenabled=0\nproxy=http://example.org:1\n[direct]\nproxy=_none_\n\
+                            [os]\nproxy = http://example.org:2\nproxy_username = ann\nproxy_password = a\n";
+        for (main, expected) in [("", "http://ann:a@example.org:2"), ("proxy=example.org:3", "http://example.org:3")] {
+            fs::write(root.path().join("etc/dnf/dnf.conf"), format!("[main]\n{main}\n{repositories}")).unwrap();
+            assert_eq!(DnfSettings::read_under(root.path()).proxy().unwrap(), expected);
+        }
     }
 }

@@ -4,7 +4,7 @@
 pub(super) mod apt_cacher_ng;
 mod config_dir;
 mod data_dirs;
-mod dnf_settings;
+pub(super) mod dnf_settings;
 mod files;
 mod interruption;
 mod machine;

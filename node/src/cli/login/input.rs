@@ -1,7 +1,10 @@
 //! Converts the files of the vendors' tools to the lines of a login's URL file.
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use std::collections::HashSet;
 
+use percent_encoding::{CONTROLS, NON_ALPHANUMERIC, percent_encode};
+
+use crate::cli::install::dnf_settings::{Section, parse_sections};
 use crate::logins::parse_url_file;
 
 /// The beginnings of the query parameters that configure libzypp. No server receives them.
@@ -17,56 +20,63 @@ struct Entry {
 ///
 /// # Errors
 /// Returns a message that never quotes the input.
-pub fn convert_to_url_file(input: &str) -> Result<String, String> {
-    // Some Windows editors begin a file with a byte order mark, and the input can be several files.
-    let lines = (1..).zip(input.lines().map(|line| line.trim_start_matches('\u{feff}').trim()));
-    let lines: Vec<(usize, &str)> = lines.filter(|(_, text)| !text.is_empty() && !text.starts_with('#')).collect();
-    let entries = if lines.iter().any(|(_, text)| is_section_header(text)) {
-        read_repo_files(&lines)
-    } else if lines.iter().any(|(_, text)| text.split_whitespace().next() == Some("machine")) {
-        read_auth_conf(&lines)
+pub fn convert_to_url_file(input: &[u8]) -> Result<String, String> {
+    if input.contains(&0) {
+        return Err("it is not UTF-8, so save the file in that encoding".into());
+    }
+    // A URL can express any byte, and keeps its meaning.
+    let text: String =
+        input.utf8_chunks().map(|it| format!("{}{}", it.valid(), percent_encode(it.invalid(), CONTROLS))).collect();
+    let sections = parse_sections(&text);
+    let is_auth_conf = numbered_lines(input).any(|(_, line)| words_of(line).next() == Some(b"machine"));
+    let entries = if !sections.is_empty() {
+        sections.iter().filter_map(entry_of_repository).collect()
+    } else if is_auth_conf {
+        read_auth_conf(input)
     } else {
-        lines.iter().map(|&(line, text)| Entry { line, url: text.into() }).collect()
+        let lines = numbered_lines(text.as_bytes()).filter(|(_, url)| !url.is_empty() && !url.starts_with(b"#"));
+        lines.map(|(line, url)| Entry { line, url: String::from_utf8_lossy(url).into() }).collect()
     };
 
-    let mut urls: Vec<String> = Vec::new();
-    for Entry { line, url } in entries {
+    let mut file = String::new();
+    for Entry { line, url } in without_repetitions(entries) {
         parse_url_file(&url).map_err(|error| error.replacen("line 1", &format!("line {line}"), 1))?;
-        if !urls.contains(&url) {
-            urls.push(url);
-        }
+        file += &format!("{url}\n");
     }
-    if urls.is_empty() {
+    if file.is_empty() {
         return Err("it names no enabled HTTPS repository with a login".into());
     }
-    Ok(urls.join("\n") + "\n")
+    parse_url_file(&file)?;
+    Ok(file)
 }
 
-fn is_section_header(text: &str) -> bool {
-    text.starts_with('[') && text.ends_with(']')
+/// Keeps the last of several equal entries, because a node uses the last line for a URL.
+fn without_repetitions(entries: Vec<Entry>) -> impl Iterator<Item = Entry> {
+    let mut seen = HashSet::new();
+    let unique: Vec<_> = entries.into_iter().rev().filter(|entry| seen.insert(entry.url.clone())).collect();
+    unique.into_iter().rev()
 }
 
-/// Returns the enabled repositories that have a token, a password in their URL, or a client certificate.
-fn read_repo_files(lines: &[(usize, &str)]) -> Vec<Entry> {
-    let mut entries = Vec::new();
-    for section in lines.split(|(_, text)| is_section_header(text)) {
-        let setting = |name: &str| {
-            section.iter().rev().find_map(|&(line, text)| {
-                let (key, value) = text.split_once('=')?;
-                (key.trim() == name).then_some((line, value.trim()))
-            })
-        };
-        let is_off = |value: &str| ["0", "no", "false", "off"].contains(&value.to_lowercase().as_str());
-        if setting("enabled").is_some_and(|(_, value)| is_off(value)) {
-            continue;
-        }
-        let Some((line, urls)) = setting("baseurl") else { continue };
-        let url = base_url_of_repository(urls.split([' ', ',']).next().unwrap_or_default());
-        if url.starts_with("https://") && (url.contains(['?', '@']) || setting("sslclientcert").is_some()) {
-            entries.push(Entry { line, url });
-        }
+/// Some Windows editors begin a file with a byte order mark, and the input can be several files.
+fn numbered_lines(input: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    let lines = input.split(|byte| *byte == b'\n');
+    (1..).zip(lines.map(|line| line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(line).trim_ascii()))
+}
+
+/// apt separates words only by spaces and tabs.
+fn words_of(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    line.split(|byte| b" \t".contains(byte)).filter(|word| !word.is_empty())
+}
+
+/// Returns an enabled repository's first URL that has a token, a password, or a client certificate.
+fn entry_of_repository(section: &Section) -> Option<Entry> {
+    if !section.is_enabled() {
+        return None;
     }
-    entries
+    let has_certificate = section.options.get("sslclientcert").is_some_and(|path| !path.is_empty());
+    let mut urls = section.list("baseurl").map(base_url_of_repository);
+    let url = urls.find(|url| url.starts_with("https://") && (has_certificate || url.contains(['?', '@'])))?;
+    Some(Entry { line: section.baseurl_line, url })
 }
 
 /// Cuts a `baseurl` before the directory with its first variable, and removes libzypp's own parameters.
@@ -82,26 +92,28 @@ fn base_url_of_repository(url: &str) -> String {
 }
 
 /// Returns the `machine` entries of apt's `auth.conf` that apply to HTTPS. An entry can span several lines.
-fn read_auth_conf(lines: &[(usize, &str)]) -> Vec<Entry> {
+fn read_auth_conf(input: &[u8]) -> Vec<Entry> {
     // Each machine has its line, its location, and its user and password.
-    let mut machines: Vec<(usize, &str, [&str; 2])> = Vec::new();
-    for &(line, text) in lines {
-        let mut words = text.split_whitespace();
-        while let Some(word) = words.next().filter(|word| !word.starts_with('#')) {
-            match (word, machines.last_mut()) {
-                ("machine", _) => machines.push((line, words.next().unwrap_or_default(), ["", ""])),
-                ("login", Some((.., [user, _]))) => *user = words.next().unwrap_or_default(),
-                ("password", Some((.., [_, password]))) => *password = words.next().unwrap_or_default(),
-                _ => {}
+    let mut machines: Vec<(usize, &[u8], [&[u8]; 2])> = Vec::new();
+    let mut keyword: Option<&[u8]> = None;
+    for (line, text) in numbered_lines(input) {
+        for word in words_of(text) {
+            match (keyword.take(), machines.last_mut()) {
+                (Some(b"machine"), _) => machines.push((line, word, [b"", b""])),
+                (Some(b"login"), Some((.., [user, _]))) => *user = word,
+                (Some(b"password"), Some((.., [_, password]))) => *password = word,
+                _ if word.starts_with(b"#") => break,
+                _ => keyword = Some(word),
             }
         }
     }
-    machines.retain(|(_, location, login)| !location.starts_with("http://") && *login != ["", ""]);
+    machines.retain(|(_, location, login)| !location.starts_with(b"http://") && *login != [b"", b""]);
 
     // Of two entries for one location, apt uses the first, and a node the last.
     let entries = machines.into_iter().rev().map(|(line, location, login)| {
-        let [user, password] = login.map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC));
-        Entry { line, url: format!("https://{user}:{password}@{}", location.trim_start_matches("https://")) }
+        let [user, password] = login.map(|bytes| percent_encode(bytes, NON_ALPHANUMERIC));
+        let location = percent_encode(location.strip_prefix(b"https://").unwrap_or(location), CONTROLS);
+        Entry { line, url: format!("https://{user}:{password}@{location}") }
     });
     entries.collect()
 }
@@ -110,6 +122,10 @@ fn read_auth_conf(lines: &[(usize, &str)]) -> Vec<Entry> {
 mod tests {
     use super::*;
 
+    fn convert(input: impl AsRef<[u8]>) -> Result<String, String> {
+        convert_to_url_file(input.as_ref())
+    }
+
     #[test]
     fn auth_conf_gives_each_https_machine_its_password() {
         let input = "machine example.org/apps/ubuntu/ login bearer password a/b@c  # password of a tool\n\
@@ -117,8 +133,8 @@ mod tests {
                      machine http://example.org/plain login a password b\n\
                      machine https://example.org:8443\n login key\n password #machine\n";
         let expected = "https://key:%23machine@example.org:8443\nhttps://bearer:a%2Fb%40c@example.org/apps/ubuntu/\n";
-        assert_eq!(convert_to_url_file(input).unwrap(), expected);
-        assert_eq!(convert_to_url_file(&format!("\u{feff}{input}")).unwrap(), expected);
+        assert_eq!(convert(input).unwrap(), expected);
+        assert_eq!(convert(format!("\u{feff}{input}")).unwrap(), expected);
     }
 
     #[test]
@@ -132,7 +148,7 @@ mod tests {
                      [password]\nbaseurl=https://me:pa$$@example.org/b/$basearch\n";
         let expected =
             "https://example.org/a/?exp=1~hmac=2\nhttps://example.org/dist/\nhttps://me:pa$$@example.org/b/\n";
-        assert_eq!(convert_to_url_file(input).unwrap(), expected);
+        assert_eq!(convert(input).unwrap(), expected);
     }
 
     #[test]
@@ -143,11 +159,44 @@ mod tests {
             "[a]\nname=a\nbaseurl=https://example.org/../?sesame\n",
             "\n\nmachine example.org:sesame login a password sesame\n",
         ] {
-            let error = convert_to_url_file(input).unwrap_err();
+            let error = convert(input).unwrap_err();
             assert!(error.starts_with("line 3: ") && !error.contains("sesame"), "{input}: {error}");
         }
         for input in ["", "[a]\nbaseurl=https://example.org/\n", "machine example.org\n"] {
-            assert!(convert_to_url_file(input).is_err(), "{input}");
+            assert!(convert(input).is_err(), "{input}");
         }
+    }
+
+    #[test]
+    fn repo_files_are_read_as_dnf_reads_them() {
+        let url = "https://example.org/a/?token";
+        for input in [
+            format!("[a]\nbaseurl=\"{url}\"\n"),
+            format!("[a]\r\nbaseurl=\r\n\t{url}\r\n"),
+            format!("[a]\nbaseurl='https://example.org/public\n {url}'\n;enabled=0\n"),
+            format!("[a]\nbaseurl={url}\n[debug] # rarely needed\nenabled=0\nbaseurl=https://example.org/b/?token\n"),
+            format!("[off]\nenabled=0\n\u{feff}[a]\nbaseurl={url}\n"),
+        ] {
+            assert_eq!(convert(&input).unwrap(), format!("{url}\n"), "{input}");
+        }
+    }
+
+    #[test]
+    fn password_keeps_its_bytes() {
+        for (input, password) in [
+            (&b"machine example.org login a password s\xe9%41"[..], "s%E9%2541"),
+            (b"machine example.org login a password\n\xc2\xa0s\xc2\xa0\r\n", "%C2%A0s%C2%A0"),
+            (b"# caf\xe9\n[a]\nbaseurl=https://a:s\xe9%41@example.org", "s%E9%41"),
+            (b"https://a:s\xe9@example.org", "s%E9"),
+        ] {
+            assert_eq!(convert(input).unwrap(), format!("https://a:{password}@example.org\n"));
+        }
+    }
+
+    #[test]
+    fn only_different_urls_count_towards_the_limit() {
+        let urls = |kinds| (0..40_000).map(|n| format!("https://example.org/{}/?a\n", n % kinds)).collect::<String>();
+        assert_eq!(convert(urls(1024)).unwrap().lines().count(), 1024);
+        assert!(convert(urls(40_000)).unwrap_err().contains("more than 1024"));
     }
 }

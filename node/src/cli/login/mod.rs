@@ -164,8 +164,7 @@ fn read_urls() -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     io::stdin().take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).context("cannot read standard input")?;
     ensure!(bytes.len() <= INPUT_BYTES_MAX, unusable("it is too large"));
-    let text = str::from_utf8(&bytes).map_err(|_| unusable("it is not UTF-8, so save the file in that encoding"))?;
-    Ok(input::convert_to_url_file(text).map_err(|reason| unusable(&reason))?)
+    Ok(input::convert_to_url_file(&bytes).map_err(|reason| unusable(&reason))?)
 }
 
 /// Tests the login's files, and then the vendor's response. Returns a report.
