@@ -12,6 +12,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_protocol::Key;
 use imirror_protocol::message::{self, PurgeTarget};
 
 use super::{ActiveDownloads, NodeHandles};
@@ -81,6 +82,21 @@ impl Purger {
         cause: message::PurgeCause,
     ) -> Result<u64, Fault> {
         let cutoff = self.clock.now().earlier_by(age);
+        let public = self.purge_public_files(target, cutoff, cause).await;
+        if cause != message::PurgeCause::Purged {
+            return public;
+        }
+        let target = target.clone();
+        let is_selected = move |entry: &CacheEntry| entry.revalidated_at() <= cutoff && names_url(&target, &entry.url);
+        Ok(self.store.remove_private_files(is_selected).await? + public?)
+    }
+
+    async fn purge_public_files(
+        &self,
+        target: &PurgeTarget,
+        cutoff: Timestamp,
+        cause: message::PurgeCause,
+    ) -> Result<u64, Fault> {
         if cause == message::PurgeCause::Purged {
             // A file that is missing from the index would escape the purge, and return when the index is rebuilt.
             let store = self.store.clone();
@@ -175,6 +191,13 @@ impl Purger {
             store.set_bytes_used_by_other_modules(generations.disk_usage_bytes());
         });
         let _ = dropping.await;
+    }
+}
+
+fn names_url(target: &PurgeTarget, url: &Url) -> bool {
+    match target {
+        PurgeTarget::Keys(keys) => keys.contains(&Key(url.key_hash().0)),
+        PurgeTarget::Below(prefix) => url.as_str().as_bytes().starts_with(prefix),
     }
 }
 

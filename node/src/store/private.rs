@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::ownership::check_cache_dir;
-use super::{Store, StoreOptions};
+use super::{CacheEntry, Store, StoreOptions};
 use crate::config::CacheSize;
 use crate::fault::Fault;
 use crate::os::data_dirs::DirectoryKind;
@@ -35,6 +35,15 @@ impl Store {
         let _ = private.0.main_store.set(Arc::downgrade(&self.0));
         let _ = self.0.private_store.set(private.clone());
         Ok(private)
+    }
+
+    /// Removes the private files that match `is_selected`, and returns their number.
+    pub async fn remove_private_files(
+        &self,
+        is_selected: impl Fn(&CacheEntry) -> bool + Send + 'static,
+    ) -> Result<u64, Fault> {
+        let Some(private) = self.0.private_store.get() else { return Ok(0) };
+        private.remove_by_url_prefix(String::new(), is_selected).await
     }
 
     /// Deletes the private store, which must not be open. Blocks the calling thread.
