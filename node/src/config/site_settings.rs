@@ -30,6 +30,9 @@ pub struct SiteSettings {
     /// Whether the server is in front of a central proxy.
     #[serde(default)]
     pub has_central_proxy: bool,
+    /// The names of the server's logins, which are never copied.
+    #[serde(default)]
+    logins: Vec<String>,
     /// The site-wide keys that are set on this machine, where a copy would not change them.
     #[serde(skip)]
     pub local: BTreeSet<String>,
@@ -50,6 +53,7 @@ impl SiteSettings {
         let mut site =
             Self { name: config.name.clone(), own: config.own_settings(), supports_no_proxy: true, ..Self::default() };
         site.has_central_proxy = config.central_proxy.address.is_some();
+        site.logins = config.logins.keys().cloned().collect();
         for (key, setting) in raw.settings.iter().filter(|(key, _)| is_site_wide(key)) {
             site.local.extend(setting.origin.is_administrator().then(|| key.clone()));
             let depends_on_machine = match (key.as_str(), &setting.value) {
@@ -113,6 +117,13 @@ impl SiteSettings {
         copy.notes.extend(self.own.iter().map(|name| {
             format!("Not copied: {} has its own `{name}`. If the site sets it, copy from another server.", self.name)
         }));
+        for name in self.logins.iter().filter(|name| !own.config.logins.contains_key(*name)) {
+            copy.notes.push(format!(
+                "Not copied: the login `{name}` of {}. This server's clients download those files from the vendor until \
+                 you run `sudo imirror login add {name}` here.",
+                self.name
+            ));
+        }
         let own_settings = own.config.own_settings();
         let mut copied = Vec::new();
         for settings in known.chunk_by(|a, b| unit_of(a.0) == unit_of(b.0)) {

@@ -118,6 +118,7 @@ impl Components {
             fingerprints: (!self.config.is_workstation()).then(|| self.site_settings.fingerprints()),
             own: self.config.own_settings(),
             local: self.site_settings.local.clone(),
+            logins: (!self.config.is_workstation()).then(|| self.config.logins.keys().cloned().collect()),
             copy: if self.config.is_workstation() { None } else { self.config_sources.copy_record() },
             has_no_uplink: !self.config.upstream.uplink,
             is_service_disabled: super::service::is_disabled(),

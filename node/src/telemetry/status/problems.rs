@@ -24,7 +24,7 @@ pub enum ProblemKind {
     /// Clients cannot connect to a node's port or to its `public_address`.
     Address,
     Unreachable,
-    /// A login is unusable, or its vendor refuses it.
+    /// A login is unusable, its vendor refuses it, or a server of its zone lacks it.
     Login,
     /// A server may serve what the site's rules forbid.
     Rules,
@@ -175,6 +175,7 @@ impl Status {
             .extend(self.peer_status_reports().flat_map(|(node, it)| problems_of_node(node, &it.health, &it.settings)));
         problems.extend(self.site.nodes.iter().filter_map(|node| self.address_problem(node)));
         problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
+        problems.extend(self.missing_logins());
         problems.extend(self.bypass_problems(now));
         problems.extend(outages);
         problems.sort_by_key(|problem| problem.kind);

@@ -24,6 +24,9 @@ pub struct SettingsStatus {
     /// The site-wide keys that are set on the node's machine, where a copy would not change them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub local: BTreeSet<String>,
+    /// The names of the server's logins. It is `None` for a workstation and for a node of an earlier version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub logins: Option<BTreeSet<String>>,
     /// The origin of the server's copied settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy: Option<CopyRecord>,
@@ -67,6 +70,31 @@ impl SettingsStatus {
         let hint = "Run `sudo systemctl enable imirror` there";
         let problem = Problem::new(ProblemKind::Disabled, node, summary, hint);
         Some(problem.with_effect("The node works now, but will not start after a reboot").with_hint(hint))
+    }
+
+    fn has_own_login_setting(&self, login: &str) -> bool {
+        is_covered_by(&format!("logins.{login}"), &self.own)
+    }
+
+    /// Returns a problem if the server with the name `node` lacks a `login` that the server `owner` has.
+    fn missing_login_problem(&self, node: &str, login: &str, owner: &str) -> Option<Problem> {
+        if self.logins.as_ref()?.contains(login) || self.has_own_login_setting(login) {
+            return None;
+        }
+        let summary = format!("{node} lacks the login {login}, which {owner} has");
+        let exception = format!("add `logins.{login}` to `[site] own_settings`");
+        let problem = if self.has_no_uplink {
+            let advice = format!("A server without an uplink cannot have a login. To accept that, {exception}");
+            Problem::new(ProblemKind::Settings, node, summary, &advice)
+        } else {
+            let advice = format!(
+                "Run `sudo imirror login add {}` on {node}, with the same input and options as on {owner}. If the \
+                 difference is deliberate, {exception}",
+                quote_for_shell(login)
+            );
+            Problem::new(ProblemKind::Login, node, summary, &advice).with_hint("Run `sudo imirror login add` there")
+        };
+        Some(problem.with_effect("Its clients download those files from the vendor"))
     }
 
     pub(super) fn has_parent_proxy(&self) -> bool {
@@ -162,6 +190,30 @@ impl Status {
         let Some((model, others)) = servers.split_first() else { return Vec::new() };
         others.iter().filter_map(|server| server.difference_from(model)).collect()
     }
+
+    /// Returns a problem for each login that a server lacks, although another server of its zone has it. The clients of
+    /// a zone spread over all its servers.
+    pub(super) fn missing_logins(&self) -> Vec<Problem> {
+        let peers = self.site.nodes.iter();
+        let peers = peers.filter_map(|it| Some((&*it.name, &*it.details.zone, &it.report.as_ref()?.settings)));
+        let mut servers: Vec<_> = peers.chain([(&*self.node.name, self.site.own_zone(), &self.settings)]).collect();
+        servers.sort_by_key(|(name, ..)| *name);
+
+        let mut owners = BTreeMap::new();
+        for (name, zone, settings) in &servers {
+            for login in settings.logins.iter().flatten().filter(|login| !settings.has_own_login_setting(login)) {
+                owners.entry((*zone, login)).or_insert(*name);
+            }
+        }
+
+        let mut problems = Vec::new();
+        for ((zone, login), owner) in owners {
+            let of_zone = servers.iter().filter(|(_, own_zone, _)| *own_zone == zone);
+            problems
+                .extend(of_zone.filter_map(|(name, _, settings)| settings.missing_login_problem(name, login, owner)));
+        }
+        problems
+    }
 }
 
 fn list_keys(keys: &BTreeSet<String>) -> Option<String> {
@@ -207,5 +259,26 @@ mod tests {
     #[test]
     fn different_restriction_is_an_alarm() {
         assert!(difference("clients.repositories_only", [Some(Some("true")), None], false).kind.is_alarm());
+    }
+
+    #[test]
+    fn only_a_server_of_the_same_zone_is_expected_to_have_a_login() {
+        let without = SettingsStatus { logins: Some(BTreeSet::new()), ..SettingsStatus::default() };
+        let with = SettingsStatus { logins: Some(["vendor".into()].into()), ..SettingsStatus::default() };
+        for (settings, is_same_zone, expected) in [
+            (without.clone(), true, Some(ProblemKind::Login)),
+            (without.clone(), false, None),
+            (SettingsStatus { has_no_uplink: true, ..without.clone() }, true, Some(ProblemKind::Settings)),
+            (SettingsStatus { own: vec!["logins".into()], ..without }, true, None),
+            (SettingsStatus::default(), true, None),
+            (with.clone(), true, None),
+        ] {
+            let mut status = Status { settings: with.clone(), ..Status::example() };
+            let mut other = status.site.nodes[0].clone();
+            (other.name, other.report) = ("lab2".into(), Some(PeerStatusReport { settings, ..Default::default() }));
+            other.details.zone += if is_same_zone { "" } else { "annex" };
+            status.site.nodes.push(other);
+            assert_eq!(status.missing_logins().pop().map(|problem| problem.kind), expected);
+        }
     }
 }
