@@ -184,17 +184,8 @@ impl Components {
         let registries = RegistryCache::new(&node, &fetch, proxy.clone());
         let python_pages = PythonIndexPages::new(&node, &fetch, proxy.responder.clone());
         let routes = node.upstream.routes.clone();
-        let transport = node.upstream.transport.clone();
-        let logins = Logins::open(
-            &config.logins,
-            config.upstream.connections_per_host,
-            node.store.clone(),
-            routes,
-            transport,
-            telemetry.clone(),
-            &clock,
-        )
-        .await;
+        let limits = node.upstream.host_limits.clone();
+        let logins = Logins::open(&config.logins, node.store.clone(), routes, limits, telemetry.clone(), &clock).await;
         let peer_transfers = PeerTransferService::new(&node, &fetch, role.transfers);
         let prefetcher = Prefetcher::new(config.prefetch.clone(), &config.state_dir, snapshots.clone(), &node, &fetch);
         let import = ImportHandle::new(&node);

@@ -47,7 +47,7 @@ use std::sync::Arc;
 
 pub(crate) use concurrent_versions::ConcurrentVersions;
 pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
-pub(crate) use download::is_caching_failure;
+pub(crate) use download::{ABANDONED_TRANSFER_TIME_MAX, is_caching_failure};
 pub use download::{
     ActiveDownloads, Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource,
     OpenedDownload, PeerReader, PrefetchThrottle, RELAY_PIECE_BYTES, RelayFailure, Sources, WITHHELD_TAIL_BYTES,

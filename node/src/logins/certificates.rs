@@ -43,26 +43,41 @@ pub(super) fn tls_settings(
     Some(config)
 }
 
-/// Fails if `certificate` has expired or is not valid yet.
-pub(super) fn check_validity_period(certificate: &CertificateDer<'static>, now: Timestamp) -> Result<(), String> {
-    // rustls reveals the dates only in the errors of a verification, which checks them first.
-    let verify = || {
-        let mut roots = RootCertStore::empty();
-        roots.add(certificate.clone()).ok()?;
-        let verifier =
-            WebPkiServerVerifier::builder_with_provider(roots.into(), PreferredCipher::Aes.crypto_provider().into())
-                .build();
-        let now = UnixTime::since_unix_epoch(Duration::from_secs(now.unix_seconds()));
-        verifier.ok()?.verify_server_cert(certificate, &[], &ServerName::try_from("invalid").ok()?, &[], now).err()
-    };
-    let date = |time: UnixTime| Timestamp(time.as_secs().saturating_mul(1000)).format_local_to_minute();
-    match verify() {
-        Some(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
-            Err(format!("the certificate expired on {}; renew it", date(not_after)))
+/// The dates of a certificate. They are `None` if it cannot be parsed, and the vendor then decides.
+pub(super) struct ValidityPeriod {
+    start: Option<Timestamp>,
+    pub(super) end: Option<Timestamp>,
+}
+
+impl ValidityPeriod {
+    pub(super) fn of(certificate: &CertificateDer<'static>) -> Self {
+        // rustls reveals the dates only in the errors of a verification, which checks them first.
+        let violated_date = |time| {
+            let mut roots = RootCertStore::empty();
+            roots.add(certificate.clone()).ok()?;
+            let provider = PreferredCipher::Aes.crypto_provider().into();
+            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().ok()?;
+            let name = ServerName::try_from("invalid").ok()?;
+            match verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::since_unix_epoch(time)).err()? {
+                Error::InvalidCertificate(
+                    CertificateError::NotValidYetContext { not_before: date, .. }
+                    | CertificateError::ExpiredContext { not_after: date, .. },
+                ) => Some(Timestamp(date.as_secs().saturating_mul(1000))),
+                _ => None,
+            }
+        };
+        Self { start: violated_date(Duration::ZERO), end: violated_date(Duration::MAX) }
+    }
+
+    /// Fails if the certificate has expired or is not valid yet.
+    pub(super) fn check(&self, now: Timestamp) -> Result<(), String> {
+        if let Some(end) = self.end.filter(|end| *end < now) {
+            return Err(format!("the certificate expired on {}; renew it", end.format_local_to_minute()));
         }
-        Some(Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. })) => {
-            Err(format!("the certificate is not valid before {}; check this machine's clock", date(not_before)))
+        if let Some(start) = self.start.filter(|start| now < *start) {
+            let start = start.format_local_to_minute();
+            return Err(format!("the certificate is not valid before {start}; check this machine's clock"));
         }
-        _ => Ok(()),
+        Ok(())
     }
 }

@@ -6,30 +6,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use http::header::{IF_MODIFIED_SINCE, LAST_MODIFIED};
+use http::header::IF_MODIFIED_SINCE;
 use http::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
 
+use super::copies::{confirms, is_reusable, repetition_for_copy};
 use super::response::headers_for_clients;
-use super::vendor::VendorRequest;
+use super::vendor::{DISCARDED_BYTES_MAX, VendorRequest};
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
+use crate::fetch::{ABANDONED_TRANSFER_TIME_MAX, IntegrityChecker};
 use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::proxy::StoredContent;
-use crate::rules::quirks::is_placeholder_date;
-use crate::rules::version::{
-    conditional_headers, date_header, has_reliable_etag, not_modified_confirms_cached_response,
-};
+use crate::rules::copies::damage::Repetition;
+use crate::rules::version::conditional_headers;
 use crate::store::{CachedResponseHead, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
 use crate::telemetry::Telemetry;
-use crate::upstream::{UpstreamBody, UpstreamResponse};
+use crate::upstream::{Requester, SMALL_FILE_BYTES_MAX, UpstreamBody, UpstreamResponse};
 
 pub(super) struct SharedFetches {
     /// The private store.
     store: Store,
+    integrity: IntegrityChecker,
     telemetry: Arc<Telemetry>,
     clock: Clock,
     latest: Mutex<HashMap<KeyHash, Weak<Fetch>>>,
@@ -41,6 +43,8 @@ pub(super) struct SharedFetches {
 pub(super) struct Fetch {
     stage: watch::Receiver<Stage>,
     store: Store,
+    requester: Requester,
+    was_read: Notify,
 }
 
 #[derive(Clone)]
@@ -89,6 +93,7 @@ impl SharedFetches {
             store.remove_where(unowned, |_| true).await?;
         }
         Ok(Some(Arc::new(Self {
+            integrity: IntegrityChecker::without_checksum_files(store.clone()),
             store,
             telemetry,
             clock,
@@ -98,17 +103,23 @@ impl SharedFetches {
     }
 
     /// Returns the running fetch for `request`, and whether this call has started it.
-    pub(super) fn join_or_start(self: &Arc<Self>, request: &VendorRequest) -> (Arc<Fetch>, bool) {
-        let key = cache_key(request.login_name(), request.url());
+    pub(super) fn join_or_start(
+        self: &Arc<Self>,
+        request: &VendorRequest,
+        repetition: Repetition,
+    ) -> (Arc<Fetch>, bool) {
+        let key = cache_key(request.watched.name(), &request.url);
         let mut latest = self.latest.lock();
         if let Some(fetch) = latest.get(&key).and_then(Weak::upgrade)
             && matches!(*fetch.stage.borrow(), Stage::Requesting | Stage::Download { is_complete: false, .. })
         {
+            request.requester.join(&fetch.requester);
             return (fetch, false);
         }
 
         let (progress, stage) = watch::channel(Stage::Requesting);
-        let fetch = Arc::new(Fetch { stage, store: self.store.clone() });
+        let requester = request.requester.clone();
+        let fetch = Arc::new(Fetch { stage, store: self.store.clone(), requester, was_read: Notify::new() });
         latest.retain(|_, fetch| fetch.strong_count() > 0);
         latest.insert(key, Arc::downgrade(&fetch));
 
@@ -116,7 +127,9 @@ impl SharedFetches {
         let request = request.clone();
         tasks::spawn("fetch a private file", async move {
             tokio::select! {
-                result = this.fetch(key, &request, &progress) => drop(progress.send(result.unwrap_or_else(Stage::Failed))),
+                result = this.fetch(key, &request, repetition, &progress) => {
+                    progress.send_replace(result.unwrap_or_else(Stage::Failed));
+                }
                 () = progress.closed() => {}
             }
         });
@@ -128,38 +141,44 @@ impl SharedFetches {
         &self,
         key: KeyHash,
         request: &VendorRequest,
+        repetition: Repetition,
         progress: &watch::Sender<Stage>,
     ) -> Result<Stage, Fault> {
-        let Some(copy) = self.open_copy(key).await.filter(|copy| is_reusable(request, &copy.entry.head.headers)) else {
-            return self.download(key, request, request.send(Method::GET, HeaderMap::new()).await?, progress).await;
-        };
-
-        self.telemetry.count_revalidation();
-        let cached = &copy.entry.head.headers;
-        let mut conditions = conditional_headers(cached);
-        if !request.is_package() {
-            conditions.remove(IF_MODIFIED_SINCE);
-        }
-        let result = request.send(Method::GET, conditions).await;
-        if let Err(Fault { cause: Cause::Status { status: 404 | 410, .. }, .. }) = result {
-            let _ = self.store.remove(key).await;
-        }
-        let mut response = result?;
-        if response.status == StatusCode::NOT_MODIFIED {
-            if not_modified_confirms_cached_response(cached, &response.headers) {
-                self.store.record_hit(&copy.entry, self.clock.now());
-                return Ok(Stage::Confirmed(Arc::new(copy)));
+        if let Some(copy) = self.open_copy(key, repetition).await {
+            self.telemetry.count_revalidation();
+            let mut conditions = conditional_headers(&copy.entry.head.headers);
+            while !conditions.is_empty() {
+                let result = request.send(Method::GET, conditions.clone()).await;
+                if let Err(Fault { cause: Cause::Status { status: 404 | 410, .. }, .. }) = result {
+                    let _ = self.store.remove(key).await;
+                }
+                let mut response = result?;
+                let has_sent_date = conditions.remove(IF_MODIFIED_SINCE).is_some();
+                if confirms(&copy.entry, &response, has_sent_date) {
+                    let _ = response.body.read_up_to(DISCARDED_BYTES_MAX).await;
+                    self.store.record_hit(&copy.entry, self.clock.now());
+                    return Ok(Stage::Confirmed(Arc::new(copy)));
+                }
+                if response.status == StatusCode::OK {
+                    return self.download(key, request, response, progress).await;
+                }
+                // If the date may have caused this 304, the entity tag gets a request of its own.
+                if !has_sent_date {
+                    break;
+                }
             }
-            // The second request may need the connection that this response occupies.
-            drop(response);
-            response = request.send(Method::GET, HeaderMap::new()).await?;
         }
-        self.download(key, request, response, progress).await
+        self.download(key, request, request.send(Method::GET, HeaderMap::new()).await?, progress).await
     }
 
-    /// Returns `None` if the file is missing or damaged.
-    async fn open_copy(&self, key: KeyHash) -> Option<StoredContent> {
-        let entry = self.store.lookup(key).await.ok()??;
+    /// Returns `None` if the file is missing, cannot be revalidated, or may be damaged.
+    async fn open_copy(&self, key: KeyHash, repetition: Repetition) -> Option<StoredContent> {
+        let entry = self.store.lookup(key).await.ok()?.filter(|it| is_reusable(&it.url, &it.head.headers))?;
+        let examination = self.integrity.examine_copy(&entry).await;
+        if examination.needs_new_download(repetition_for_copy(repetition, &entry), self.clock.now()) {
+            tracing::debug!(?repetition, ?examination, "a private file is downloaded again, because it may be damaged");
+            return None;
+        }
         let blob = self.store.open_blob(&entry).await.ok()?;
         Some(StoredContent { entry, blob })
     }
@@ -172,18 +191,20 @@ impl SharedFetches {
         progress: &watch::Sender<Stage>,
     ) -> Result<Stage, Fault> {
         let head = CachedResponseHead { status: StatusCode::OK, headers: headers_for_clients(&response.headers) };
-        let is_reusable = is_reusable(request, &head.headers);
+        let is_reusable = is_reusable(&request.url, &head.headers);
         let metadata =
-            NewObjectMetadata::new(request.url().clone(), key, ContentClass::Other, head, response.body.length());
+            NewObjectMetadata::new(request.url.clone(), key, ContentClass::Other, head, response.body.length());
         // Without framing, a truncated body would look complete.
         let file = if response.body.has_body_framing() { self.create_file(metadata, is_reusable).await } else { None };
         let Some(file) = file else { return Ok(Stage::Unshared(Arc::new(Mutex::new(Some(response))))) };
 
         let _guard = DiscardOnDrop(file.clone());
-        // With a handle of its own, the download outlasts a client that needs only one range, and the next can join it.
         let outlasts_clients = is_reusable && file.total_length().is_some();
-        let _handle = if outlasts_clients { self.latest.lock().get(&key).and_then(Weak::upgrade) } else { None };
-        let length = self.receive(response.body, &file, progress).await?;
+        let mut handle = if outlasts_clients { self.latest.lock().get(&key).and_then(Weak::upgrade) } else { None };
+        let length = tokio::select! {
+            length = self.receive(response.body, &file, progress) => length?,
+            never = release_when_abandoned(&mut handle, &file) => never,
+        };
 
         let complete = file.clone();
         run_blocking("commit a private file", move || {
@@ -260,7 +281,9 @@ impl Fetch {
         let start = range.start;
         let must_wait =
             |stage: &Stage| matches!(stage, Stage::Download { length, is_complete: false, .. } if *length <= start);
-        match self.wait_for(|stage| !must_wait(stage)).await? {
+        let stage = self.wait_for(|stage| !must_wait(stage)).await?;
+        self.was_read.notify_one();
+        match stage {
             Stage::Confirmed(copy) => {
                 let read = copy.blob.read_bytes(range).await;
                 if let Err(fault) = &read {
@@ -283,14 +306,20 @@ impl Drop for DiscardOnDrop {
     }
 }
 
+/// Drops a download's own `handle` a short time after its last reader has left. Until then, the request for the next
+/// range can join the download.
+async fn release_when_abandoned(handle: &mut Option<Arc<Fetch>>, file: &PartialObject) -> ! {
+    while let Some(fetch) = handle {
+        let is_unread = timeout(ABANDONED_TRANSFER_TIME_MAX, fetch.was_read.notified()).await.is_err();
+        let is_long = file.total_length() > Some(file.received_len() + SMALL_FILE_BYTES_MAX);
+        if is_unread && is_long && Arc::strong_count(fetch) == 1 {
+            *handle = None;
+        }
+    }
+    std::future::pending().await
+}
+
 /// Each login has its own copies, so that they can be deleted with it.
 fn cache_key(login: &str, url: &Url) -> KeyHash {
     KeyHash::of(format!("{login} {url}").as_bytes())
-}
-
-/// Returns whether a later 304 would prove that a file with these headers is unchanged. A date is enough only for a
-/// package, because a vendor that restores older metadata responds to `If-Modified-Since` with 304.
-fn is_reusable(request: &VendorRequest, headers: &HeaderMap) -> bool {
-    let has_real_date = date_header(headers, LAST_MODIFIED).is_some_and(|date| !is_placeholder_date(date));
-    has_reliable_etag(headers) || (request.is_package() && has_real_date)
 }

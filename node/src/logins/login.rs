@@ -2,21 +2,27 @@
 
 use std::fs;
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustls::pki_types::CertificateDer;
-
 use super::base_url::{BaseUrl, parse_url_file};
-use super::certificates::{check_validity_period, parse_certificates, parse_key, tls_settings};
+use super::certificates::{ValidityPeriod, parse_certificates, parse_key, tls_settings};
 use crate::config;
 use crate::content::Url;
 use crate::os::clock::Timestamp;
-use crate::upstream::PrivateTls;
+use crate::upstream::{Credentials, PrivateTls};
 
 /// An entitlement certificate lists all repositories of its account, which can take a megabyte.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 const KEY_SUFFIX: &str = "-key.pem";
+
+/// Linux can give a file the same change time after two writes within one tick, which takes at most 10 ms.
+const CHANGE_TIME_RESOLUTION_MS: u64 = 20;
+
+/// The inode, the length and the change time of each file of a login.
+#[derive(PartialEq, Eq)]
+pub(super) struct FileVersions(Vec<(u64, u64, i64)>);
 
 /// Why a login's files cannot be used. It never quotes their contents.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +50,9 @@ struct FileContents {
 /// A login that is ready for use.
 pub struct LoadedLogin {
     bases: Vec<BaseUrl>,
-    certificate: Option<(PathBuf, CertificateDer<'static>)>,
+    certificate: Option<(PathBuf, ValidityPeriod)>,
+    /// For a redirect to a URL that no base URL covers. It has no secret.
+    pub(super) anonymous: Credentials,
 }
 
 impl LoginFiles {
@@ -78,12 +86,13 @@ impl LoginFiles {
                 parse_url_file(str::from_utf8(bytes).map_err(|_| "the file is not UTF-8; save it in that encoding")?)
             })?,
             certificate: None,
+            anonymous: Credentials::default(),
         };
 
         let mut client = None;
         if let Some((certificate, key)) = &self.certificate {
             let chain = certificate.parse(parse_certificates)?;
-            login.certificate = chain.first().map(|own| (certificate.path.clone(), own.clone()));
+            login.certificate = chain.first().map(|own| (certificate.path.clone(), ValidityPeriod::of(own)));
             client = Some(key.parse(|key| parse_key(chain, key))?);
         }
         login.check_certificate(now)?;
@@ -102,6 +111,11 @@ impl LoginFiles {
         for base in &mut login.bases {
             base.credentials.tls = Some(tls.clone());
         }
+        // The vendor's storage can have a certificate from the vendor's CA, or from a public one.
+        if let Some(file) = &self.authorities {
+            let authorities = [file.parse(parse_certificates)?, rustls_native_certs::load_native_certs().certs];
+            login.anonymous.tls = tls_settings(authorities.concat(), None).map(PrivateTls::new);
+        }
         Ok(login)
     }
 }
@@ -116,14 +130,19 @@ impl LoadedLogin {
         self.bases.iter().filter(|base| base.covers(url)).max_by_key(|base| base.url.as_str().len())
     }
 
+    /// Returns when the client certificate expires.
+    pub fn expiry(&self) -> Option<Timestamp> {
+        self.certificate.as_ref()?.1.end
+    }
+
     pub(super) fn has_certificate(&self) -> bool {
         self.certificate.is_some()
     }
 
     /// Fails if the client certificate is not valid at `now`.
     pub(super) fn check_certificate(&self, now: Timestamp) -> Result<(), LoginError> {
-        let Some((path, certificate)) = &self.certificate else { return Ok(()) };
-        check_validity_period(certificate, now).map_err(|reason| LoginError { path: path.clone(), reason })
+        let Some((path, period)) = &self.certificate else { return Ok(()) };
+        period.check(now).map_err(|reason| LoginError { path: path.clone(), reason })
     }
 }
 
@@ -146,8 +165,26 @@ impl FileContents {
     }
 }
 
-/// Reads `NAME.pem` and `NAME-key.pem`. subscription-manager changes NAME at each renewal.
+/// Returns `None` if a file is missing, or is so new that a further change might go unnoticed. Blocks on the disk.
+pub(super) fn file_versions(settings: &config::Login, now: Timestamp) -> Option<FileVersions> {
+    let certificate = settings.certificate_dir.as_deref().map(find_certificate_and_key).transpose().ok()?;
+    let paths = certificate.iter().flatten().chain(&settings.ca_file).chain([&settings.url_file]);
+    let version = |path| {
+        let file = fs::metadata(path).ok()?;
+        let changed_at = file.ctime().saturating_mul(1000).saturating_add(file.ctime_nsec() / 1_000_000);
+        let is_settled = changed_at.abs_diff(now.0.cast_signed()) > CHANGE_TIME_RESOLUTION_MS;
+        is_settled.then_some((file.ino(), file.len(), changed_at))
+    };
+    paths.map(version).collect::<Option<_>>().map(FileVersions)
+}
+
 fn read_certificate_and_key(dir: &Path) -> Result<(FileContents, FileContents), LoginError> {
+    let [certificate, key] = find_certificate_and_key(dir)?;
+    Ok((FileContents::read(&certificate)?, FileContents::read(&key)?))
+}
+
+/// Finds `NAME.pem` and `NAME-key.pem`. subscription-manager changes NAME at each renewal.
+fn find_certificate_and_key(dir: &Path) -> Result<[PathBuf; 2], LoginError> {
     let files = fs::read_dir(dir).map_err(|error| unreadable(dir, &error))?;
     let names =
         files.flatten().filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(KEY_SUFFIX)?.to_owned()));
@@ -160,7 +197,7 @@ fn read_certificate_and_key(dir: &Path) -> Result<(FileContents, FileContents), 
             format!("expected exactly one certificate NAME.pem with its key NAME{KEY_SUFFIX}, but found {found}");
         return Err(LoginError { path: dir.into(), reason });
     };
-    Ok((FileContents::read(&certificate(name))?, FileContents::read(&dir.join(format!("{name}{KEY_SUFFIX}")))?))
+    Ok([certificate(name), dir.join(format!("{name}{KEY_SUFFIX}"))])
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> LoginError {

@@ -1,8 +1,9 @@
 //! Serves `/-/private/HOST/PATH` with the node's own logins, to the networks that the administrator has named.
 //!
 //! 1. [`Logins::serve`] applies the access rule, and chooses the login whose base URL covers the request.
-//! 2. `watched` reads that login's files again (`login`, `base_url`, `certificates`), and remembers its problems.
+//! 2. `watched` follows that login's files (`login`, `base_url`, `certificates`), and remembers its problems.
 //! 3. `fetches` has the vendor confirm or send the file, once for all simultaneous clients. `vendor` adds the secrets.
+//!    `copies` decides whether the cached file may be confirmed, and by which response.
 //! 4. `response` sends the client its part of the file.
 //!
 //! The files are in a store of their own, to which only `fetches` has a handle. No fault names a file or a secret,
@@ -10,6 +11,7 @@
 
 mod base_url;
 mod certificates;
+mod copies;
 mod fetches;
 mod login;
 mod response;
@@ -35,9 +37,10 @@ use crate::os::clock::Clock;
 use crate::proxy::ProxyResponse;
 use crate::rules::access::{AccessRequest, Content, Route};
 use crate::rules::build_files::may_leave_its_directory;
+use crate::snapshots::RepeatedRequests;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
-use crate::upstream::{HttpTransport, Routes};
+use crate::upstream::{HostLimits, Routes, UnadmittedRequester};
 use fetches::{SharedFetches, Stage};
 use vendor::VendorRequest;
 use watched::WatchedLogin;
@@ -49,20 +52,19 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Logins {
     logins: Vec<Arc<WatchedLogin>>,
     routes: Arc<Routes>,
-    transport: Arc<HttpTransport>,
+    limits: Arc<HostLimits>,
+    requested: RepeatedRequests,
     /// `None` if the node cannot or need not store private files.
     fetches: Option<Arc<SharedFetches>>,
 }
 
 impl Logins {
     /// Reads the logins' files, and deletes the cached files of all other logins. `store` is the node's main store.
-    /// Each login has at most `connections_max` requests in progress.
     pub async fn open(
         settings: &BTreeMap<String, config::Login>,
-        connections_max: u8,
         store: Store,
         routes: Arc<Routes>,
-        transport: Arc<HttpTransport>,
+        limits: Arc<HostLimits>,
         telemetry: Arc<Telemetry>,
         clock: &Clock,
     ) -> Self {
@@ -76,11 +78,11 @@ impl Logins {
 
         let mut logins = Vec::new();
         for (name, settings) in settings {
-            let login = Arc::new(WatchedLogin::new(name.clone(), settings.clone(), connections_max, clock.clone()));
+            let login = Arc::new(WatchedLogin::new(name.clone(), settings.clone(), clock.clone()));
             let _ = login.reload().await;
             logins.push(login);
         }
-        Self { logins, routes, transport, fetches }
+        Self { logins, routes, limits, requested: RepeatedRequests::new(), fetches }
     }
 
     /// Reads the logins' files periodically. Returns only if there is no login.
@@ -111,15 +113,17 @@ impl Logins {
     pub async fn serve(
         &self,
         client: IpAddr,
+        requester: &UnadmittedRequester,
         method: &Method,
         url: Url,
         headers: &HeaderMap,
     ) -> Result<ProxyResponse, Fault> {
-        let request = self.choose_login(client, method, url, headers).await?;
+        let request = self.choose_login(client, requester, method, url, headers).await?;
         if let Some(fetches) = &self.fetches
             && method == Method::GET
         {
-            let (fetch, is_first) = fetches.join_or_start(&request);
+            let is_repeated = self.requested.record(client, request.url.key_hash());
+            let (fetch, is_first) = fetches.join_or_start(&request, copies::repetition_of(headers, is_repeated));
             let stage = fetch.wait_for(|stage| !matches!(stage, Stage::Requesting)).await?;
             if let Some(response) = response::from_shared_fetch(fetch, stage, is_first, headers) {
                 return Ok(response);
@@ -132,6 +136,7 @@ impl Logins {
     async fn choose_login(
         &self,
         client: IpAddr,
+        requester: &UnadmittedRequester,
         method: &Method,
         url: Url,
         headers: &HeaderMap,
@@ -166,7 +171,8 @@ impl Logins {
             let reason = "a private file that no login covers (the administrator can run `imirror login add`)";
             return Err(failure.unwrap_or_else(|| Fault::forbidden(reason)));
         };
-        Ok(VendorRequest::new(self.transport.clone(), watched, login, admitted, url))
+        let requester = requester.admitted_as(admitted.for_all_clients());
+        Ok(VendorRequest { limits: self.limits.clone(), watched, login, requester, url })
     }
 }
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::login::{LoadedLogin, LoginError, LoginFiles};
+use super::login::{FileVersions, LoadedLogin, LoginError, LoginFiles, file_versions};
 use crate::config::{self, ClientNetwork};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -18,13 +17,14 @@ pub(super) struct WatchedLogin {
     settings: config::Login,
     clock: Clock,
     state: Mutex<LoginState>,
-    connections: Arc<Semaphore>,
 }
 
 #[derive(Default)]
 struct LoginState {
     /// The latest valid files, and the login that they contain.
     loaded: Option<(LoginFiles, Arc<LoadedLogin>)>,
+    /// The files are read again only if their versions differ from these.
+    versions: Option<FileVersions>,
     /// Why the current files cannot be used.
     error: Option<LoginError>,
     /// Why the vendor does not accept `loaded`.
@@ -41,18 +41,8 @@ pub(super) struct RefusalScope {
 }
 
 impl WatchedLogin {
-    pub(super) fn new(name: String, settings: config::Login, connections_max: u8, clock: Clock) -> Self {
-        let connections = Arc::new(Semaphore::new(connections_max.max(1).into()));
-        Self { name, settings, clock, state: Mutex::default(), connections }
-    }
-
-    /// Waits until this login may use another connection.
-    pub(super) async fn reserve_connection(&self) -> Result<OwnedSemaphorePermit, Fault> {
-        if let Ok(permit) = self.connections.clone().try_acquire_owned() {
-            return Ok(permit);
-        }
-        tracing::debug!(login = self.name, "a request waits for one of the login's connections");
-        self.connections.clone().acquire_owned().await.map_err(|_| Fault::internal("the login's queue is closed"))
+    pub(super) fn new(name: String, settings: config::Login, clock: Clock) -> Self {
+        Self { name, settings, clock, state: Mutex::default() }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -80,16 +70,26 @@ impl WatchedLogin {
 
     fn read_and_parse(&self) -> Result<Arc<LoadedLogin>, LoginError> {
         let now = self.clock.wall_time();
+        let versions = file_versions(&self.settings, now);
+        let state = self.state.lock();
+        if let Some((_, login)) = state.loaded.as_ref().filter(|_| versions.is_some() && versions == state.versions) {
+            return login.check_certificate(now).map(|()| login.clone());
+        }
+        drop(state);
+
         let files = LoginFiles::read(&self.settings)?;
-        let unchanged = self.state.lock().loaded.as_ref().filter(|(known, _)| *known == files).map(|it| it.1.clone());
-        if let Some(login) = unchanged {
+        let mut state = self.state.lock();
+        if let Some(login) = state.loaded.as_ref().filter(|(known, _)| *known == files).map(|it| it.1.clone()) {
+            state.versions = versions;
             return login.check_certificate(now).map(|()| login);
         }
+        drop(state);
 
         let login = Arc::new(files.parse(now)?);
         tracing::debug!(login = self.name, "read the new files of a login");
         let mut state = self.state.lock();
         state.loaded = Some((files, login.clone()));
+        state.versions = versions;
         state.refusals.clear();
         Ok(login)
     }

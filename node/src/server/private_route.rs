@@ -9,6 +9,7 @@ use crate::fault::{Cause, Fault};
 use crate::proxy::ProxyResponse;
 use crate::rules::access::PRIVATE_PATH;
 use crate::telemetry::{Outcome, RequestedContentKind};
+use crate::upstream::{UnadmittedRequester, identify_client, original_parallelism};
 
 const SUBJECT: &str = "a private file";
 
@@ -22,11 +23,14 @@ impl ClientService {
         client: &ClientConnectionState,
         recorder: &mut ResponseRecorder,
     ) -> ProxyResponse {
+        let id = identify_client(client.address, client.connection.number(), headers);
+        let requester = UnadmittedRequester::for_client(id, original_parallelism(headers));
+        recorder.presence = Some(requester.presence());
         let serve = async {
             let url = Url::from_https_request_path(path)?;
             let target = RequestTarget::Text(format!("{PRIVATE_PATH}{}/", url.authority()));
             recorder.set_request_target(target, RequestedContentKind::Other);
-            self.logins.serve(client.address, method, url, headers).await
+            self.logins.serve(client.address, &requester, method, url, headers).await
         };
 
         let mut response = match serve.await {

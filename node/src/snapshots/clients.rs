@@ -166,17 +166,17 @@ impl RefreshTable {
 }
 
 /// The files that each address has requested.
-pub(super) struct RepeatedRequests(Cache<(IpAddr, KeyHash), ()>);
+pub(crate) struct RepeatedRequests(Cache<(IpAddr, KeyHash), ()>);
 
 impl RepeatedRequests {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Cache::new(REMEMBERED_REQUESTS_MAX))
     }
 
     /// Records a request, and returns whether the same address has made it before.
-    pub(super) fn record(&self, client: ClientConnection, file: KeyHash) -> bool {
-        let is_repeated = self.0.get(&(client.address, file)).is_some();
-        self.0.insert((client.address, file), ());
+    pub(crate) fn record(&self, address: IpAddr, file: KeyHash) -> bool {
+        let is_repeated = self.0.get(&(address, file)).is_some();
+        self.0.insert((address, file), ());
         is_repeated
     }
 }

@@ -37,6 +37,7 @@ use withdrawal::WithdrawalCheck;
 
 pub(crate) use checksums::ChecksumMismatchDecision;
 pub use clients::ClientConnection;
+pub(crate) use clients::RepeatedRequests;
 pub use indexes::imported_package_url;
 pub(crate) use refreshes::{ClientRefreshes, ServedMetadata, WaitingRequest};
 pub(crate) use signatures::SignatureOutcome;

@@ -99,7 +99,7 @@ impl DamageRechecks {
         needs_body_of: impl Fn(&CacheEntry) -> bool,
     ) -> bool {
         let is_examined = needed.is_examined_for_damage(url);
-        let is_repeated = self.requested.record(client, url.key_hash());
+        let is_repeated = self.requested.record(client.address(), url.key_hash());
         let may_be_rejected_package = is_repeated && is_package_manager && needed.listed.retained.is_empty();
         if !is_examined && !may_be_rejected_package {
             return false;

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http_body::{Body, Frame, SizeHint};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
 use super::Timeouts;
@@ -80,8 +80,6 @@ pub struct UpstreamBody {
     /// The lanes that the body occupies until its end. This field is declared after `source`, so that a connection is
     /// closed before another request can open one.
     tickets: Vec<Ticket>,
-    /// The place of a request that is limited by its caller instead of the host's queue.
-    permit: Option<OwnedSemaphorePermit>,
     host: Arc<str>,
     length: Option<u64>,
     has_framing: bool,
@@ -122,7 +120,6 @@ impl UpstreamBody {
             is_assembled: matches!(source, BodySource::Assembled(_)),
             source,
             tickets,
-            permit: None,
             host,
             limiter,
             stall_timeout,
@@ -188,11 +185,6 @@ impl UpstreamBody {
     /// The same as for [`Self::next_chunk`].
     pub(super) async fn buffer_whole_body(&mut self) -> Result<(), Fault> {
         self.peek(usize::MAX).await.map(drop)
-    }
-
-    /// Keeps `permit` until the body is dropped.
-    pub fn hold_permit(&mut self, permit: OwnedSemaphorePermit) {
-        self.permit = Some(permit);
     }
 
     /// Lets other requests to the host proceed while this body stays unread, for a caller that needs such a request

@@ -21,7 +21,7 @@ use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::family::ExpectedChecksum;
 use crate::fault::Fault;
-use crate::rules::access::{Admitted, InternalReach};
+use crate::rules::access::{Admitted, InternalReach, Route};
 
 /// The timeouts of an upstream request.
 #[derive(Debug, Clone, Copy)]
@@ -161,6 +161,10 @@ impl OutgoingRequest<'_> {
     pub(super) async fn within_head_timeout<T>(&self, response: impl Future<Output = T>) -> Result<T, Fault> {
         let result = self.requester.within_timeout(self.timeouts.head, self.waits_for_clients, response).await;
         result.map_err(|waited| exchange::no_response_fault(&self.host, waited))
+    }
+
+    pub(super) fn uses_login(&self) -> bool {
+        self.access.facts().route == Route::Private
     }
 
     /// Returns the parent proxy if it receives the request itself, rather than a CONNECT for a tunnel.

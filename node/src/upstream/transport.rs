@@ -119,18 +119,14 @@ impl HttpTransport {
         self.validate(request, exchange).await
     }
 
-    /// Sends one request with `credentials`, and follows no redirect. The request leaves no record of its host, and its
-    /// `url` never contains a secret.
-    ///
-    /// # Errors
-    /// Fails if no response headers are received, or with `Malformed` if the response does not match the request.
-    pub async fn send_with_credentials(
+    /// Like [`Self::prepare`], and adds `credentials`. The request's `url` never contains a secret.
+    pub(super) async fn prepare_with_credentials(
         &self,
         request: Request,
         credentials: &Credentials,
-    ) -> Result<UpstreamResponse, Fault> {
+    ) -> Result<OutgoingRequest<'_>, Fault> {
         let (mut request, _) = self.prepare(request, Sender::Client).await?;
-        if request.access.facts().route != Route::Private || !request.url.is_https() {
+        if !request.uses_login() || !request.url.is_https() {
             return Err(Fault::internal("a login is only for HTTPS requests on the private route"));
         }
         credentials.add_to(&mut request.head)?;
@@ -138,8 +134,7 @@ impl HttpTransport {
             request.route = self.pool.route(&format!("{} with login {}", request.origin, tls.id), false);
             request.tls = Some(tls.clone());
         }
-        let exchange = self.exchange(&request, None).await?;
-        self.validate(request, exchange).await
+        Ok(request)
     }
 
     /// Checks that `request` may be sent, and builds its head. Returns its body separately.

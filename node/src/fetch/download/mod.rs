@@ -68,6 +68,7 @@ pub(crate) use slots::{DownloadSlot, DownloadSlots};
 pub(crate) use sources::PeerStage;
 pub use sources::Sources;
 pub use throttle::PrefetchThrottle;
+pub(crate) use unread::ABANDONED_TRANSFER_TIME_MAX;
 
 use crate::cluster::site::DownloadLease;
 use crate::content::{KeyHash, Url};

@@ -10,7 +10,7 @@ use crate::upstream::SMALL_FILE_BYTES_MAX;
 
 /// How long a download continues on an idle node after its last client has gone. The client may try again, but the node
 /// cannot see who else uses the uplink.
-const ABANDONED_TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
+pub(crate) const ABANDONED_TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long a download that has paused because no client reads it waits for a client before it ends. A later
 /// fetch can resume the file.

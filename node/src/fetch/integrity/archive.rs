@@ -1,4 +1,5 @@
-//! Verifies the CRCs in gzip files (RFC 1952) and ZIP archives, which include npm's tarballs, jars and wheels.
+//! Verifies the CRCs in gzip files (RFC 1952) and ZIP archives, which include npm's tarballs, jars and wheels, and the
+//! digests in RPM packages.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -6,6 +7,7 @@ use flate2::CrcReader;
 use flate2::bufread::GzDecoder;
 use flate2::read::DeflateDecoder;
 
+use super::rpm::is_damaged_rpm;
 use crate::rules::copies::damage::Integrity;
 
 /// Bounds the CPU time for one file.
@@ -27,6 +29,8 @@ pub(super) fn check_archive<R: Read>(length: u64, read_from: impl Fn(u64) -> R) 
     let result = match read_bytes(&mut read_from(0), 6).as_deref() {
         Ok([0x1f, 0x8b, 8, 0..32, ..]) => check_gzip(read_from(0)),
         Ok([b'P', b'K', 3, 4, 10..64, 0]) => check_zip(length, read_from),
+        // No digest covers the package's signatures, so it is never known to be intact.
+        Ok([0xed, 0xab, 0xee, 0xdb, ..]) if is_damaged_rpm(read_from(0)) == Some(true) => Ok(Integrity::Damaged),
         _ => Ok(Integrity::Unknown),
     };
     result.unwrap_or(Integrity::Damaged)

@@ -2,6 +2,7 @@
 //! decides from the result. These checksums can be wrong or outdated themselves, so they never make a request fail.
 
 mod archive;
+mod rpm;
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use quick_cache::sync::Cache;
 use super::NodeHandles;
 use super::stored::StoredCopies;
 use crate::content::{Algorithm, Digest, KeyHash, Url};
-use crate::family::ContentClass;
+use crate::family::{ContentClass, classify_url};
 use crate::rules::copies::damage::{Examination, IdenticalDownloads, Integrity};
 use crate::store::{CacheEntry, ObjectId, Store, run_blocking};
 
@@ -29,7 +30,8 @@ const REMEMBERED_COPIES_MAX: usize = 32 * 1024;
 /// Examines stored copies, and remembers the results, so that each copy is read only once.
 pub(crate) struct IntegrityChecker {
     store: Store,
-    copies: Arc<StoredCopies>,
+    /// Finds checksum files. The private store has none.
+    copies: Option<Arc<StoredCopies>>,
     digests: Cache<(ObjectId, Algorithm), Digest>,
     archives: Cache<ObjectId, Integrity>,
     identical_downloads: Cache<(KeyHash, ObjectId), IdenticalDownloads>,
@@ -37,13 +39,17 @@ pub(crate) struct IntegrityChecker {
 
 impl IntegrityChecker {
     pub(super) fn new(node: &NodeHandles, copies: &Arc<StoredCopies>) -> Arc<Self> {
-        Arc::new(Self {
-            store: node.store.clone(),
-            copies: copies.clone(),
+        Arc::new(Self { copies: Some(copies.clone()), ..Self::without_checksum_files(node.store.clone()) })
+    }
+
+    pub(crate) fn without_checksum_files(store: Store) -> Self {
+        Self {
+            store,
+            copies: None,
             digests: Cache::new(REMEMBERED_COPIES_MAX),
             archives: Cache::new(REMEMBERED_COPIES_MAX),
             identical_downloads: Cache::new(REMEMBERED_COPIES_MAX),
-        })
+        }
     }
 
     pub(crate) async fn examine_copy(&self, entry: &Arc<CacheEntry>) -> Examination {
@@ -59,6 +65,10 @@ impl IntegrityChecker {
         if entry.size > EXAMINED_FILE_BYTES_MAX {
             return None;
         }
+        let by_name = self.compare_with_digest_in_name(entry).await;
+        if by_name == Some(Integrity::Intact) {
+            return by_name;
+        }
         for algorithm in PUBLISHED_ALGORITHMS {
             if let Some(integrity) = self.compare_with_published_checksum(entry, algorithm).await {
                 return Some(integrity);
@@ -72,7 +82,16 @@ impl IntegrityChecker {
             let check = move || Ok(archive::check_archive(blob.len(), |offset| blob.clone().reader_from(offset)));
             run_blocking("check an archive", check).await
         };
-        self.archives.get_or_insert_async(&entry.object, check).await.ok()
+        // Some repositories have wrong digests in their file names, so the archive's own checksum comes first.
+        match self.archives.get_or_insert_async(&entry.object, check).await.ok()? {
+            Integrity::Unknown => by_name,
+            integrity => Some(integrity),
+        }
+    }
+
+    async fn compare_with_digest_in_name(&self, entry: &Arc<CacheEntry>) -> Option<Integrity> {
+        let named = classify_url(&entry.url).digest?;
+        self.compare_with_checksum(entry, named.hex().as_bytes(), named.algorithm()).await
     }
 
     /// `entry` can be a file or its checksum file. If the two disagree, either can be the damaged one.
@@ -81,13 +100,14 @@ impl IntegrityChecker {
         entry: &Arc<CacheEntry>,
         algorithm: Algorithm,
     ) -> Option<Integrity> {
+        let copies = self.copies.as_ref()?;
         let suffix = format!(".{}", algorithm.name());
         if let Some(url) = entry.url.as_str().strip_suffix(&suffix) {
-            let file = self.copies.lookup_after_commit(&Url::parse(url).ok()?).await?;
+            let file = copies.lookup_after_commit(&Url::parse(url).ok()?).await?;
             return self.compare_with_checksum_file(&file, entry, algorithm).await;
         }
         let checksum_url = Url::parse(&format!("{}{suffix}", entry.url.as_str())).ok()?;
-        if let Some(checksum_file) = self.copies.lookup_after_commit(&checksum_url).await {
+        if let Some(checksum_file) = copies.lookup_after_commit(&checksum_url).await {
             return self.compare_with_checksum_file(entry, &checksum_file, algorithm).await;
         }
         let header = entry.head.headers.get(format!("x-checksum-{}", algorithm.name()))?;

@@ -65,6 +65,8 @@ pub enum Repetition {
     Repeated,
     /// A package manager requests a small file again, such as a signature.
     RepeatedSmallFile,
+    /// A request for a private file has `no-cache`. Every request revalidates such a file, so this one asks for more.
+    Reload,
 }
 
 /// Everything that a node knows about the integrity of one copy.
@@ -87,11 +89,12 @@ impl Examination {
         if self.shows_damage() {
             return true;
         }
-        let IdenticalDownloads { first, last, .. } = self.downloads;
+        let IdenticalDownloads { first, last, count } = self.downloads;
         let recheck_age = last.since(first).saturating_mul(RECHECK_AGE_GROWTH).max(FIRST_RECHECK_AGE);
         match repetition {
             Repetition::First => false,
-            Repetition::Repeated => now.since(last) >= recheck_age,
+            Repetition::Reload if count == 1 => true,
+            Repetition::Repeated | Repetition::Reload => now.since(last) >= recheck_age,
             Repetition::RepeatedSmallFile => true,
         }
     }
@@ -110,6 +113,7 @@ mod tests {
             (Integrity::Unknown, Repetition::First, 10_000, &[]),
             (Integrity::Unknown, Repetition::Repeated, 10_000, &[5, 45, 405, 3645]),
             (Integrity::Unknown, Repetition::RepeatedSmallFile, 3, &[1, 2, 3]),
+            (Integrity::Unknown, Repetition::Reload, 100, &[1, 9, 81]),
             (Integrity::Damaged, Repetition::First, 100, &[1, 2, 3, 4, 5, 6, 7]),
             (Integrity::Damaged, Repetition::Repeated, 100, &[1, 2, 3, 4, 5, 6, 7, 63]),
         ] {

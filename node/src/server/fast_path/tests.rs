@@ -91,9 +91,8 @@ impl TestNode {
             clock.clone(),
         );
         let routes = upstream.routes.clone();
-        let transport = upstream.transport.clone();
-        let logins =
-            Logins::open(&Default::default(), 8, store.clone(), routes, transport, telemetry.clone(), &clock).await;
+        let limits = upstream.host_limits.clone();
+        let logins = Logins::open(&Default::default(), store.clone(), routes, limits, telemetry.clone(), &clock).await;
         let service = Arc::new(ClientService {
             tls: SiteSigningKeys::from_token(&Token::from_entropy([1; 20])).unwrap().tls_acceptor().unwrap(),
             logins: Arc::new(logins),

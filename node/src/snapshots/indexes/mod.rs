@@ -156,7 +156,7 @@ impl IndexLoader {
             self.load_index_that_lists(url, request, IndexDemand::Required).await;
             return false;
         }
-        let repeating = request.client.filter(|client| self.unverified_requests.record(*client, key));
+        let repeating = request.client.filter(|client| self.unverified_requests.record(client.address(), key));
         // A client can repeat its request before the file that it has just received is committed.
         let _ = self.downloads.join_or_wait_for_commit(&key).await;
         let stored_bytes = self.store.lookup(key).await.unwrap_or_default().map(|entry| entry.size);

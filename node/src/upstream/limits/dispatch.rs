@@ -21,13 +21,14 @@ use crate::os::clock::Clock;
 use crate::rules::{carries_credentials, quirks};
 use crate::telemetry::status::UpstreamLimit;
 use crate::upstream::connections::next_hop::NextHop;
+use crate::upstream::credentials::Credentials;
 use crate::upstream::host_health::HostHealth;
 use crate::upstream::host_health::outages::{is_overload_status, parse_retry_after};
 use crate::upstream::http_versions::exchange::{Exchange, keeps_connection_open};
 use crate::upstream::http_versions::http2::{Http2Connection, is_routine_failure, unless_starved};
 use crate::upstream::http_versions::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
 use crate::upstream::redirect::is_redirect_to_same_name;
-use crate::upstream::request::{OutgoingRequest, Request, Sender, origin_of};
+use crate::upstream::request::{OutgoingRequest, Request, Sender, UpstreamResponse, origin_of};
 use crate::upstream::routes::Routes;
 use crate::upstream::transport::{AttemptResult, HttpTransport};
 use crate::upstream::{blocked, headers};
@@ -184,6 +185,21 @@ impl HostLimits {
         queues.iter().filter_map(limit).collect()
     }
 
+    /// Sends one request with `credentials` under the limits of its host, and follows no redirect. The request leaves no
+    /// record of its host's health.
+    ///
+    /// # Errors
+    /// Fails if no response headers are received, or with `Malformed` if the response does not match the request.
+    pub async fn send_with_credentials(
+        &self,
+        request: Request,
+        credentials: &Credentials,
+    ) -> Result<UpstreamResponse, Fault> {
+        let request = self.transport.prepare_with_credentials(request, credentials).await?;
+        let exchange = self.send(&request).await?;
+        self.transport.validate(request, exchange).await
+    }
+
     /// Sends a request without a body under the limits of its host.
     pub(in crate::upstream) async fn send(&self, request: &OutgoingRequest<'_>) -> Result<Exchange, Fault> {
         request.requester.work.place.wait_for_earlier_requests().await;
@@ -233,11 +249,14 @@ impl HostLimits {
         let mut profile = profile_of(request);
         profile.can_multiplex &= self.allows_http2;
         profile.can_pipeline &= self.routes.has_own_route(request.url.host(), request.url.port());
-        if request.requester.is_second_attempt() {
+        // A shared connection is chosen by its host alone, and could have another client certificate.
+        if request.requester.is_second_attempt() || profile.uses_login {
             profile.can_multiplex = false;
             profile.can_pipeline = false;
         }
-        let ticket = self.queues.enqueue(&request.origin, profile, &request.requester);
+        // A vendor's limits for an account say nothing about its public files.
+        let queue_name = if profile.uses_login { &format!("{} with a login", request.origin) } else { &request.origin };
+        let ticket = self.queues.enqueue(queue_name, profile, &request.requester);
         request.requester.record_source();
         QueuedRequest { request, ticket, profile, routine_http2_failures: 0, http2_status: None, passed_checks: None }
     }
@@ -390,7 +409,8 @@ impl HostLimits {
     /// Returns the refusal that a response may be.
     fn refusal_in_response<B>(&self, response: &Response<B>, profile: &RequestProfile) -> Option<Refusal> {
         let headers = response.headers();
-        if !is_refusal_status(response.status()) || blocked::is_squid_error(headers) {
+        let refuses_login = profile.uses_login && response.status() == StatusCode::FORBIDDEN;
+        if !is_refusal_status(response.status()) || refuses_login || blocked::is_squid_error(headers) {
             return None;
         }
         let retry_after = parse_retry_after(headers, self.clock.now(), Duration::MAX).unwrap_or_default();
@@ -419,7 +439,7 @@ impl HostLimits {
 
 /// Returns whether the file can be requested again for any client.
 fn is_public(request: &OutgoingRequest<'_>) -> bool {
-    request.url.query().is_none() && !request.head.headers().keys().any(carries_credentials)
+    !request.uses_login() && request.url.query().is_none() && !request.head.headers().keys().any(carries_credentials)
 }
 
 fn is_refusal_status(status: StatusCode) -> bool {
@@ -498,5 +518,6 @@ fn profile_of(request: &OutgoingRequest<'_>) -> RequestProfile {
         is_signature: is_package_signature(&request.url),
         // A range request usually replaces a stream that has stalled or failed.
         can_multiplex: request.url.is_https() && !headers.contains_key(RANGE) && size < Some(HTTP1_BYTES_MIN),
+        uses_login: request.uses_login(),
     }
 }

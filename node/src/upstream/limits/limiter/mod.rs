@@ -5,7 +5,8 @@
 //! 2. A client's further requests share its lanes, in a pipeline or as HTTP/2 streams. That saves round trips, and takes
 //!    no more of the uplink.
 //! 3. A request that cannot share a lane gets an *extra* lane while its client's lanes have little left to receive, and
-//!    the host has fewer than `connections_per_host` lanes. So does work for which nobody waits.
+//!    the host has fewer than `connections_per_host` lanes. So does work for which nobody waits. Requests with a login
+//!    never share a lane, so for them that number counts for each client.
 //! 4. Refusals lower the number of lanes for a few seconds (`refusals.rs`).
 //!
 //! A request keeps its lane until it ends.
@@ -61,6 +62,8 @@ pub(in crate::upstream) struct RequestProfile {
     /// A detached signature is recognised only by its format, so a pipeline carries one signature at a time.
     pub(in crate::upstream) is_signature: bool,
     pub(in crate::upstream) can_multiplex: bool,
+    /// Requests with a login have limiters of their own.
+    pub(in crate::upstream) uses_login: bool,
 }
 
 impl RequestProfile {
@@ -82,6 +85,7 @@ pub(in crate::upstream) enum Action {
 pub(in crate::upstream) struct HostLimiter {
     /// Whether the host is known to keep HTTP/1.1 connections open, and has not mishandled a pipeline.
     pub(in crate::upstream) supports_pipelining: bool,
+    is_for_logins: bool,
     requests: BTreeMap<RequestId, RequestState>,
     lanes: BTreeMap<LaneId, Lane>,
     paused: BTreeSet<(Instant, RequestId)>,
@@ -116,6 +120,7 @@ impl HostLimiter {
     /// Adds a request to the queue. Call [`Self::schedule`] after this and after every other change.
     pub(in crate::upstream) fn enqueue(&mut self, profile: RequestProfile, waiters: BTreeSet<Waiter>) -> RequestId {
         self.last_request += 1;
+        self.is_for_logins = profile.uses_login;
         let request = RequestState { profile, waiters, place: Place::Queue, refusals: RefusalHistory::default() };
         self.clients.count_request(self.last_request, &request, 1);
         self.requests.insert(self.last_request, request);
@@ -230,7 +235,8 @@ impl HostLimiter {
     }
 
     fn lane_budget(&self, now: Instant) -> usize {
-        self.clients.connections_max.min(self.evidence.lanes_allowed(now))
+        let allowed = self.evidence.lanes_allowed(now);
+        if self.is_for_logins { allowed } else { allowed.min(self.clients.connections_max) }
     }
 
     fn is_demand(&self, lane: &LaneId) -> bool {
@@ -266,6 +272,7 @@ impl HostLimiter {
             return true;
         }
         self.evidence.limit.is_none()
+            && client.own_lanes.len() < self.clients.connections_max
             && (next.is_early || !profile.is_large())
             && (profile.is_signature || !lanes().any(will_carry))
             && lanes().all(|lane| lane.bytes_to_come() <= SMALL_FILE_BYTES_MAX)
