@@ -7,6 +7,7 @@ pub(super) mod input;
 use std::fs;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
@@ -14,16 +15,24 @@ use imirror_common::privacy::redact_secrets_in_urls;
 use rustix::fs::Mode;
 use serde::Serialize;
 
-use super::{OutputFormat, UsageError, install, print_text_or_json, sanitise_for_terminal, site, write_stdout};
+use super::{
+    OutputFormat, UsageError, control, install, parse_node_response, print_text_or_json, sanitise_for_terminal, site,
+    write_stdout,
+};
 use crate::config::{
     self, ClientNetwork, CommandLineOverrides, Config, LoadedConfig, Login, ProcessEnvironment, units,
 };
 use crate::content::Url;
-use crate::logins::LoginFiles;
+use crate::logins::{LoadedLogin, LoginFiles};
 use crate::os::clock::Clock;
+use crate::telemetry::status::{Health, Status};
+use crate::web::endpoint::Endpoint;
 
 /// Red Hat's `redhat.repo` lists all repositories of an account, and can exceed a megabyte.
 const INPUT_BYTES_MAX: usize = 8 << 20;
+
+/// A node that hangs must not keep `imirror login list` from showing the files.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum LoginCommand {
@@ -36,8 +45,7 @@ pub(super) enum LoginCommand {
     Add(AddArgs),
     /// List the logins of this server.
     ///
-    /// Shows the networks and base URLs of each login, and any problem with its files. Secrets are hidden. `imirror
-    /// status` reports a login that the vendor refuses.
+    /// Shows the networks, base URLs and state of each login, and when its certificate expires. Secrets are hidden.
     #[command(after_help = "Example:\n  sudo imirror login list")]
     List(OutputFormat),
     /// Remove a login and its cached files.
@@ -81,8 +89,23 @@ struct ListedLogin {
     name: String,
     clients: Vec<String>,
     urls: Vec<String>,
-    /// Why the login's files cannot be used.
+    state: LoginState,
+    /// Why the login is unusable or refused.
     problem: Option<String>,
+    /// When the client certificate expires, in RFC 3339 format.
+    expires: Option<String>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum LoginState {
+    /// The node uses the login, and knows of no refusal.
+    Active,
+    /// The node reports a problem, although this command can use the files.
+    Failing,
+    Unusable,
+    /// The node does not respond, or has started before the login was added.
+    NotLoaded,
 }
 
 pub(super) fn dispatch(
@@ -204,17 +227,32 @@ fn format_section(name: &str, clients: &[String], login: &Login) -> String {
 }
 
 fn list(config: &Config) -> Vec<ListedLogin> {
+    let get = |page: Endpoint| control::request_with_timeout(&config.socket, "GET", page.path(), Some(NODE_TIMEOUT));
+    let status = get(Endpoint::Status).and_then(parse_node_response::<Status>);
+    let loaded = status.ok().and_then(|status| status.settings.logins).unwrap_or_default();
+    let health = get(Endpoint::HealthReport).and_then(parse_node_response::<Health>).unwrap_or_default();
+
     let describe = |(name, login): (&String, &Login)| {
         let parsed = LoginFiles::read(login).and_then(|files| files.parse(Clock::system().now()));
         let clients = login.clients.iter().map(|network| match network {
             ClientNetwork::Net(network) => network.to_string(),
             ClientNetwork::DirectlyConnected => "this machine and its IPv6 LANs".into(),
         });
+        let reported = health.logins.iter().find_map(|entry| entry.strip_prefix(&format!("{name}: ")));
+        let (state, problem) = match (&parsed, reported) {
+            (Err(error), _) => (LoginState::Unusable, Some(error.to_string())),
+            (Ok(_), Some(reason)) => (LoginState::Failing, Some(reason.into())),
+            (Ok(_), None) if loaded.contains(name) => (LoginState::Active, None),
+            (Ok(_), None) => (LoginState::NotLoaded, None),
+        };
+        let expiry = parsed.as_ref().ok().and_then(LoadedLogin::expiry);
         ListedLogin {
             name: name.clone(),
             clients: clients.collect(),
             urls: parsed.iter().flat_map(|login| login.base_urls()).map(|base| redact(&base.url)).collect(),
-            problem: parsed.err().map(|error| error.to_string()),
+            state,
+            problem,
+            expires: expiry.map(|time| time.format_local("%Y-%m-%dT%H:%M:%S%:z")),
         }
     };
     config.logins.iter().map(describe).collect()
@@ -225,10 +263,18 @@ fn format_list(logins: &[ListedLogin]) -> String {
         return "This node has no logins. To add one, see `imirror help login add`.\n".into();
     }
     let mut text = String::new();
-    for ListedLogin { name, clients, urls, problem } in logins {
+    for ListedLogin { name, clients, urls, state, problem, expires } in logins {
         text += &format!("{name}, for {}\n", clients.join(", "));
         text.extend(urls.iter().map(|url| format!("  {url}\n")));
-        text.extend(problem.iter().map(|problem| format!("  Not usable: {problem}\n")));
+        let problem = problem.as_deref().unwrap_or_default();
+        text += &match state {
+            LoginState::Active => "  Active, with no known problem\n".into(),
+            LoginState::Failing => format!("  Failing: {problem}\n"),
+            LoginState::Unusable => format!("  Not usable: {problem}\n"),
+            LoginState::NotLoaded => "  Not loaded: the node does not respond, or needs a restart\n".into(),
+        };
+        let expiry_date = expires.as_deref().and_then(|time| time.split('T').next());
+        text.extend(expiry_date.map(|date| format!("  The certificate expires on {date}\n")));
     }
     text
 }
