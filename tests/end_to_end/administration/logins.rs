@@ -7,12 +7,14 @@ use std::net::{TcpListener, UdpSocket};
 use imirror_tests::http::{Connection, Response, connect_from, request_on_connection};
 use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::repositories::create_rpm_repository;
 use imirror_tests::site::{configure_site_node, wait_until_joined};
 use imirror_tests::vendor::{Account, Proof, SECRET_PREFIX, Vendor};
 use imirror_tests::{find_files, pseudo_random_bytes, run_command, sha256_hex};
 
 const ROOM: &str = "127.0.1.0/24";
 const MEMBER: [u8; 4] = [127, 0, 1, 1];
+const NEIGHBOUR: [u8; 4] = [127, 0, 1, 2];
 const GUEST: [u8; 4] = [127, 0, 2, 1];
 const PACKAGE: &str = "/content/pool/paid_1.0_amd64.deb";
 
@@ -37,6 +39,29 @@ impl Room {
         Self { vendor, account, node }
     }
 
+    fn open_beside_server_without_login() -> (Self, Node) {
+        let addresses = [(); 2].map(|()| reserve_loopback_port());
+        let configure = |index, settings: &str| configure_site_node(index, &addresses, &["127.0.0.0/8"], settings);
+        let room = Self::open_with(Proof::Token, |settings, _| configure(0, settings));
+        let mut peer = configure(1, "");
+        peer.run();
+        let mut site = wait_until_joined(vec![room.node, peer]);
+        (Self { node: site.remove(0), ..room }, site.remove(0))
+    }
+
+    /// Lets the vendor send `content` once with a wrong bit, but with its correct validators.
+    fn cache_damaged_copy(&self, path: &str, content: &[u8]) {
+        let mut damaged = content.to_vec();
+        damaged[content.len() - 1] ^= 1;
+        self.vendor.put(path, Page { body: damaged.clone().into(), ..Page::new(content.to_vec()) });
+        assert!(self.get(path).body == damaged);
+        self.vendor.put(path, Page::new(content.to_vec()));
+    }
+
+    fn request_text(&self, path: &str) -> String {
+        format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", self.vendor.private_path(path), self.node.address())
+    }
+
     fn get(&self, path: &str) -> Response {
         self.get_with_headers(path, &[])
     }
@@ -48,8 +73,7 @@ impl Room {
     /// Requests the package, and returns the connection once the headers have arrived.
     fn begin_download(&self) -> Connection {
         let mut connection = connect(&self.node, MEMBER);
-        let path = self.vendor.private_path(PACKAGE);
-        connection.send(&format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.node.address()));
+        connection.send(&self.request_text(PACKAGE));
         assert_eq!(connection.read_head().unwrap().0, 200);
         connection
     }
@@ -75,6 +99,11 @@ fn connect(node: &Node, client: [u8; 4]) -> Connection {
 
 fn request(node: &Node, client: [u8; 4], method: &str, target: &str, headers: &[&str]) -> Response {
     request_on_connection(connect(node, client), method, target, &node.address(), headers)
+}
+
+fn output_of(node: &Node, arguments: &[&str]) -> String {
+    let output = node.command(arguments).output().unwrap();
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
 fn as_text(response: &Response) -> String {
@@ -166,26 +195,157 @@ fn date_without_entity_tag_revalidates_only_a_package() {
 }
 
 #[test]
-fn login_uses_at_most_connections_per_host() {
+fn connections_count_for_each_client() {
     let room = Room::open_with(Proof::Token, |settings, _| {
         Node::new(reserve_loopback_port(), &["127.0.0.0/8"], &format!("connections_per_host = 1\n{settings}"))
-            .with_env_var("IMIRROR_LOG", "debug")
     });
-    let other = "/content/pool/other_1.0_amd64.deb";
-    room.vendor.put(other, Page::new(package(2)));
+    let [cached, queued] = ["cached", "queued"].map(|name| format!("/content/pool/{name}_1.0_amd64.deb"));
+    room.vendor.put(&cached, Page::new(package(2)));
+    room.vendor.put(&queued, Page::new(package(3)));
+    assert!(room.get(&cached).body == package(2));
+
     room.vendor.put(PACKAGE, Page::new(package(1)).with_misbehaviour(Misbehaviour::StallAt(100_000)));
     let _first = room.begin_download();
     let mut second = connect(&room.node, MEMBER);
-    second.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", room.vendor.private_path(other), room.node.address()));
-    room.node.wait_for_log("a request waits for one of the login's connections");
-    assert!(room.vendor.requests(other).is_empty());
+    second.send(&room.request_text(&queued));
+    assert!(request(&room.node, NEIGHBOUR, "GET", &room.vendor.private_path(&cached), &[]).body == package(2));
+    assert!(room.vendor.requests(&queued).is_empty());
 
     room.vendor.origin.release_stalled_responses();
     assert_eq!(second.read_head().unwrap().0, 200);
-    assert!(second.read(300_008) == package(2));
+    assert!(second.read(300_008) == package(3));
 
-    room.vendor.put(other, Page::new(package(3)).with_misbehaviour(Misbehaviour::NotModified));
-    assert!(room.get(other).body == package(3), "a repeated request must not wait for its own first attempt");
+    room.vendor.put(&cached, Page::new(package(4)).with_misbehaviour(Misbehaviour::NotModified));
+    assert!(room.get(&cached).body == package(4), "a repeated request must not wait for its own first attempt");
+}
+
+#[test]
+fn download_ends_after_its_last_reader_has_left() {
+    let room = Room::open(Proof::Password);
+    let page = Page::new(package(1)).with_repeated_body(10).with_misbehaviour(Misbehaviour::TrickleFrom(100_000));
+    // The origin trickles for as long as its own page has that misbehaviour.
+    room.vendor.origin.put(PACKAGE, page.clone());
+    room.vendor.put(PACKAGE, page);
+    drop(room.begin_download());
+    room.node.wait_for(|| room.vendor.origin.connection_count() == 0);
+}
+
+#[test]
+fn index_is_downloaded_once_if_the_vendor_evaluates_only_dates() {
+    let room = Room::open(Proof::Token);
+    let path = "/content/repodata/primary.xml";
+    let index = |version| Page::new([b"<metadata>".to_vec(), pseudo_random_bytes(version, 50_000)].concat());
+    for version in [1, 2] {
+        // Both versions have the same date.
+        room.vendor.put(path, index(version).with_misbehaviour(Misbehaviour::NotModified));
+        assert!((0..3).all(|_| room.get(path).body == *index(version).body));
+    }
+    assert_eq!(room.vendor.download_count(path), 2);
+    assert!(room.vendor.requests(path)[1].headers.contains_key("if-modified-since"));
+}
+
+#[test]
+fn whole_response_confirms_a_copy_with_its_validators_and_length() {
+    let room = Room::open(Proof::Token);
+    assert_eq!(room.get(PACKAGE).status, 200);
+    // The mock evaluates no condition for a page without validators of its own.
+    let Page { etag: Some(tag), .. } = Page::new(package(1)) else { panic!("a page has an entity tag") };
+    let unconditional = |body| Page::new(body).without_validators().with_header(&format!("ETag: {tag}"));
+    room.vendor.put(PACKAGE, unconditional(package(1)).with_misbehaviour(Misbehaviour::StallAt(100_000)));
+    assert!(room.get(PACKAGE).body == package(1));
+
+    room.vendor.put(PACKAGE, unconditional(package(2)[..200_000].into()));
+    assert!(room.get(PACKAGE).body == package(2)[..200_000]);
+}
+
+#[test]
+fn sign_in_page_is_a_refusal() {
+    let room = Room::open(Proof::Token);
+    let page = Page::new(b"<html>Please sign in</html>".to_vec());
+    let signature = "/content/repodata/repomd.xml.asc";
+    room.vendor.put(signature, page.clone());
+    assert_eq!((room.get(signature).status, room.problems().as_str()), (502, ""));
+
+    room.vendor.put("/sign-in", page.clone());
+    for refusal in [page.clone(), page.with_misbehaviour(Misbehaviour::MovedTo(room.vendor.url("/sign-in")))] {
+        room.vendor.put(PACKAGE, refusal);
+        assert_eq!(room.get(PACKAGE).status, 502);
+        request(&room.node, MEMBER, "HEAD", &room.vendor.private_path(PACKAGE), &[]);
+        assert!(room.problems().contains("sign-in page"), "{}", room.problems());
+
+        room.vendor.put(PACKAGE, Page::new(package(1)));
+        assert!(room.get(PACKAGE).body == package(1) && room.problems().is_empty());
+    }
+}
+
+#[test]
+fn retry_after_a_damaged_download_gets_the_current_bytes() {
+    let room = Room::open(Proof::Token);
+    let index = [b"\x28\xb5\x2f\xfd".to_vec(), pseudo_random_bytes(1, 50_000)].concat();
+    let index_path = format!("/content/repodata/{}-primary.xml.zst", sha256_hex(&index));
+    for (path, content, headers) in [
+        (PACKAGE, package(1), &["Cache-Control: no-cache"][..]),
+        (&index_path, index, &[]),
+        ("/content/repodata/repomd.xml", b"<repomd></repomd>".to_vec(), &[]),
+    ] {
+        room.cache_damaged_copy(path, &content);
+        assert!(room.get_with_headers(path, headers).body == content, "{path}");
+    }
+
+    assert!((0..5).all(|_| room.get_with_headers(PACKAGE, &["Cache-Control: no-cache"]).body == package(1)));
+    assert_eq!(room.vendor.download_count(PACKAGE), 3, "two equal downloads end the suspicion");
+}
+
+#[test]
+#[ignore = "needs tests/install-dependencies"]
+fn damaged_rpm_package_is_replaced_at_the_next_request() {
+    let room = Room::open(Proof::Token);
+    let tree = tempfile::tempdir().unwrap();
+    let content = fs::read(create_rpm_repository(tree.path())).unwrap();
+    let path = "/content/Packages/hello-1.0-1.noarch.rpm";
+    room.cache_damaged_copy(path, &content);
+    assert!((0..3).all(|_| room.get(path).body == content));
+    assert_eq!(room.vendor.download_count(path), 2);
+}
+
+#[test]
+fn purge_on_any_server_removes_a_private_file() {
+    let (room, peer) = Room::open_beside_server_without_login();
+    let other = "/content/other/paid_1.0_amd64.deb";
+    room.vendor.put(other, Page::new(package(2)));
+    assert_eq!(room.get(other).status, 200);
+
+    let [file, directory] = [PACKAGE, "/content/pool/"].map(|path| room.vendor.url(path));
+    for (node, arguments) in [(&room.node, &["purge", &file][..]), (&peer, &["purge", "--repo", &directory])] {
+        room.cache_damaged_copy(PACKAGE, &package(1));
+        run_command(&mut node.command(arguments));
+        assert!(room.get(PACKAGE).body == package(1), "{arguments:?}");
+        run_command(&mut node.command(arguments));
+    }
+    assert_eq!((room.get(other).status, room.vendor.download_count(other)), (200, 1));
+}
+
+#[test]
+fn site_names_the_server_without_a_login() {
+    let (room, peer) = Room::open_beside_server_without_login();
+    for node in [&room.node, &peer] {
+        node.wait_for(|| output_of(node, &["status"]).contains("lab2 lacks the login room, which lab1 has"));
+    }
+    let copied = output_of(&peer, &["site", "copy-settings", &room.node.address()]);
+    assert!(copied.contains("`sudo imirror login add room`"), "{copied}");
+}
+
+#[test]
+fn list_shows_the_state_and_the_expiry_of_a_login() {
+    let mut room = Room::open(Proof::Certificate);
+    let listed = output_of(&room.node, &["login", "list"]);
+    assert!(listed.contains("Active") && listed.contains("expires on 2"), "{listed}");
+
+    room.vendor.revoke("room");
+    assert_eq!(room.get(PACKAGE).status, 502);
+    assert!(output_of(&room.node, &["login", "list"]).contains("Failing: 127.0.0.1 refuses"));
+    room.node.stop();
+    assert!(output_of(&room.node, &["login", "list", "--json"]).contains("\"not_loaded\""));
 }
 
 #[test]
@@ -378,10 +538,13 @@ fn private_files_displace_public_ones_within_the_cache_size() {
 }
 
 #[test]
-fn ca_file_is_trusted_only_for_the_login() {
+fn ca_file_is_trusted_only_for_the_login_and_its_redirects() {
     let room = Room::open(Proof::Certificate);
     room.vendor.put("/outside", Page::new(package(1)));
+    let redirect = Misbehaviour::MovedTo(room.vendor.url("/outside"));
+    room.vendor.put(PACKAGE, Page::new(Vec::new()).with_misbehaviour(redirect));
     assert_eq!(room.get(PACKAGE).status, 200);
+    assert!(room.vendor.requests("/outside")[0].client_certificate.is_none());
     assert_eq!(request(&room.node, MEMBER, "GET", &room.vendor.url("/outside"), &[]).status, 502);
 }
 
@@ -484,6 +647,24 @@ fn renewed_login_is_used_without_a_restart_or_another_download() {
         assert!(room.get(PACKAGE).body == package(1), "{proof:?}");
         assert_eq!(room.vendor.download_count(PACKAGE), 1);
     }
+}
+
+#[test]
+fn unchanged_certificate_is_not_read_for_each_request() {
+    const CERTIFICATE_BYTES: u64 = 1 << 20;
+    let room = Room::open(Proof::Certificate);
+    let key = find_files(room.account.certificate_dir.as_ref().unwrap(), "-key.pem").remove(0);
+    let mut certificate = fs::File::options().append(true).open(key.to_str().unwrap().replace("-key", "")).unwrap();
+    certificate.write_all("comment\n".repeat(usize::try_from(CERTIFICATE_BYTES / 8).unwrap()).as_bytes()).unwrap();
+    let bytes_read = || {
+        let counters = fs::read_to_string(format!("/proc/{}/io", room.node.pid())).unwrap();
+        counters.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
+    };
+    // A file that has only just changed is read again.
+    room.node.wait_for(|| {
+        let before = bytes_read();
+        room.get(PACKAGE).status == 200 && bytes_read() - before < CERTIFICATE_BYTES
+    });
 }
 
 #[test]

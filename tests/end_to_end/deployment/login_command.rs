@@ -50,6 +50,8 @@ impl Server {
             "chmod 644 /etc/rhsm/ca/*; find /etc/pki/entitlement -type f -exec chmod 644 {{}} +
              echo 'machine {location} login bearer password {secret}  # ubuntu-pro-client' \\
                  >/etc/apt/auth.conf.d/90ubuntu-advantage
+             echo 'machine snapshot.invalid/content/ login bearer password {secret}' \\
+                 >>/etc/apt/auth.conf.d/90ubuntu-advantage
              printf '[paid]\\nenabled=1\\nbaseurl=%s\\nservice=paid\\n' '{url}' >/etc/zypp/repos.d/paid.repo
              printf '[free]\\nenabled=1\\nbaseurl=https://example.org/\\n' >/etc/zypp/repos.d/free.repo"
         ));
@@ -154,6 +156,9 @@ fn mistakes_are_explained_and_change_nothing() {
         server.assert_refused(&recipe.replace(correct, mistake), expected);
     }
     server.assert_refused("imirror login remove rhel", "there is no login rhel");
+
+    server.vendor.put(RHEL_REPOMD_PATH, Page::new(b"<html>Please sign in</html>".to_vec()));
+    server.assert_refused(&recipe, "sign-in page");
 
     server.subscribe(&server.vendor.issue_valid_until("site", 2001));
     server.assert_refused(&recipe, "the certificate expired");
