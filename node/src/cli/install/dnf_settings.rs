@@ -52,17 +52,22 @@ impl DnfSettings {
         Self { main, enabled_repositories: repositories }
     }
 
-    /// Returns the URL of the proxy in `[main]`, or else of the first repository that has one, as all of
-    /// subscription-manager's do. It includes the login unless that is not UTF-8. The proxy test then asks for it.
+    /// Returns the URL of the proxy in `[main]`.
     pub(super) fn proxy(&self) -> Option<String> {
-        let repositories = self.enabled_repositories.iter().map(|repository| &repository.options);
-        let has_proxy = |options: &&BTreeMap<String, String>| {
-            options.get("proxy").is_some_and(|proxy| !NO_PROXY.contains(&proxy.as_str()))
-        };
-        let options = std::iter::once(&self.main).chain(repositories).find(has_proxy)?;
+        self.proxy_in(&self.main)
+    }
+
+    /// Returns the URL of the first proxy that a repository sets for itself, as all of subscription-manager's do.
+    pub(super) fn repository_proxy(&self) -> Option<String> {
+        self.enabled_repositories.iter().find_map(|repository| self.proxy_in(&repository.options))
+    }
+
+    /// The URL includes the login unless that is not UTF-8. The proxy test then asks for it.
+    fn proxy_in(&self, options: &BTreeMap<String, String>) -> Option<String> {
+        let proxy = options.get("proxy").filter(|proxy| !NO_PROXY.contains(&proxy.as_str()))?;
         let option = |name: &str| options.get(name).or_else(|| self.main.get(name));
 
-        let mut url: ProxyUrl = option("proxy")?.parse().ok()?;
+        let mut url: ProxyUrl = proxy.parse().ok()?;
         let encoded = |name: &str| Some(utf8_percent_encode(option(name)?, NON_ALPHANUMERIC).to_string());
         if let Some(user) = encoded("proxy_username").filter(|user| !user.is_empty()) {
             url.login = Some(format!("{user}:{}", encoded("proxy_password").unwrap_or_default()));
@@ -195,14 +200,14 @@ mod tests {
     }
 
     #[test]
-    fn proxy_of_an_enabled_repository_counts_unless_main_has_one() {
+    fn proxy_of_an_enabled_repository_is_found_with_its_login() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("etc/dnf")).unwrap();
         let repositories = "[off]\nenabled=0\nproxy=http://example.org:1\n[direct]\nproxy=_none_\n\
                             [os]\nproxy = http://example.org:2\nproxy_username = ann\nproxy_password = a\n";
-        for (main, expected) in [("", "http://ann:a@example.org:2"), ("proxy=example.org:3", "http://example.org:3")] {
-            fs::write(root.path().join("etc/dnf/dnf.conf"), format!("[main]\n{main}\n{repositories}")).unwrap();
-            assert_eq!(DnfSettings::read_under(root.path()).proxy().unwrap(), expected);
-        }
+        fs::write(root.path().join("etc/dnf/dnf.conf"), repositories).unwrap();
+        let settings = DnfSettings::read_under(root.path());
+        assert_eq!(settings.proxy(), None);
+        assert_eq!(settings.repository_proxy().unwrap(), "http://ann:a@example.org:2");
     }
 }

@@ -45,11 +45,18 @@ pub(super) struct MachineProxy {
 impl MachineProxy {
     /// Returns the machine's HTTP proxies. Those of the package managers come first, because they allow the mirrors.
     pub(super) fn all() -> Vec<Self> {
-        let dnf = DnfSettings::read().proxy().unwrap_or_default();
+        let dnf = DnfSettings::read();
         let environment_file = fs::read_to_string(ENVIRONMENT_FILE).unwrap_or_default();
         let apt = command_output("apt-config", &["shell", "a", "Acquire::http::Proxy", "b", "Acquire::https::Proxy"]);
         let variables = ProcessEnvironment::capture().variables;
-        Self::parse(&apt.unwrap_or_default(), &dnf, &variables, &environment_file)
+        let general =
+            Self::parse(&apt.unwrap_or_default(), &dnf.proxy().unwrap_or_default(), &variables, &environment_file);
+        Self::or_repository_proxy(general, &dnf.repository_proxy().unwrap_or_default())
+    }
+
+    /// A repository's own proxy may reach only that repository, so it counts only on a machine without a `general` one.
+    fn or_repository_proxy(general: Vec<Self>, repository_proxy: &str) -> Vec<Self> {
+        if general.is_empty() { Self::parse("", repository_proxy, &BTreeMap::new(), "") } else { general }
     }
 
     /// `apt` is the output of `apt-config shell`. sudo removes the variables, so their file is read as well.
@@ -173,6 +180,15 @@ mod tests {
         );
         assert_eq!(proxies[1].url_for_display(), "http://USER:PASSWORD@dnf.example.org:3128");
         assert!(MachineProxy::parse("", "_none_", &BTreeMap::new(), "http_proxy=").is_empty());
+    }
+
+    #[test]
+    fn proxy_of_one_repository_does_not_replace_that_of_the_machine() {
+        for (file, expected) in [("http_proxy=example.org:1", "http://example.org:1"), ("", "http://example.net:2")] {
+            let general = MachineProxy::parse("", "", &BTreeMap::new(), file);
+            let proxies = MachineProxy::or_repository_proxy(general, "http://example.net:2");
+            assert_eq!(Vec::from_iter(proxies.iter().map(MachineProxy::full_url)), [expected]);
+        }
     }
 
     #[test]
