@@ -326,6 +326,16 @@ fn purge_on_any_server_removes_a_private_file() {
 }
 
 #[test]
+fn empty_package_is_replaced_at_the_next_request() {
+    let room = Room::open(Proof::Token);
+    room.vendor.put(PACKAGE, Page { body: Vec::new().into(), ..Page::new(package(1)) });
+    assert!(room.get(PACKAGE).body.is_empty());
+
+    room.vendor.put(PACKAGE, Page::new(package(1)));
+    assert!(request(&room.node, NEIGHBOUR, "GET", &room.vendor.private_path(PACKAGE), &[]).body == package(1));
+}
+
+#[test]
 fn site_names_the_server_without_a_login() {
     let (room, peer) = Room::open_beside_server_without_login();
     for node in [&room.node, &peer] {

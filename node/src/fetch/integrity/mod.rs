@@ -74,7 +74,8 @@ impl IntegrityChecker {
                 return Some(integrity);
             }
         }
-        if entry.size == 0 && entry.class == ContentClass::Package {
+        // A private file's entry has no class of its own.
+        if entry.size == 0 && [entry.class, classify_url(&entry.url).class].contains(&ContentClass::Package) {
             return Some(Integrity::Damaged);
         }
         let check = async {
