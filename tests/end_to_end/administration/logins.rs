@@ -41,7 +41,10 @@ impl Room {
 
     fn open_beside_server_without_login() -> (Self, Node) {
         let addresses = [(); 2].map(|()| reserve_loopback_port());
-        let configure = |index, settings: &str| configure_site_node(index, &addresses, &["127.0.0.0/8"], settings);
+        // On a busy machine, the measured round trips would put the servers in different zones.
+        let configure = |index, settings: &str| {
+            configure_site_node(index, &addresses, &["127.0.0.0/8"], settings).with_env_var("IMIRROR_SITE_ZONE", "room")
+        };
         let room = Self::open_with(Proof::Token, |settings, _| configure(0, settings));
         let mut peer = configure(1, "");
         peer.run();
