@@ -9,7 +9,7 @@ use crate::fault::{Cause, Fault};
 use crate::proxy::ProxyResponse;
 use crate::rules::access::PRIVATE_PATH;
 use crate::telemetry::{Outcome, RequestedContentKind};
-use crate::upstream::{UnadmittedRequester, identify_client, original_parallelism};
+use crate::upstream::UnadmittedRequester;
 
 const SUBJECT: &str = "a private file";
 
@@ -20,11 +20,10 @@ impl ClientService {
         path: &str,
         method: &Method,
         headers: &HeaderMap,
+        requester: UnadmittedRequester,
         client: &ClientConnectionState,
         recorder: &mut ResponseRecorder,
     ) -> ProxyResponse {
-        let id = identify_client(client.address, client.connection.number(), headers);
-        let requester = UnadmittedRequester::for_client(id, original_parallelism(headers));
         recorder.presence = Some(requester.presence());
         let serve = async {
             let url = Url::from_https_request_path(path)?;

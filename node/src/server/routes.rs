@@ -237,7 +237,9 @@ impl ClientService {
                     if !is_own_host {
                         return self.redirect_to_own_address(&path, client);
                     }
-                    return Ok(Box::pin(self.serve_private_file(file, method, headers, client, recorder)).await);
+                    let requester = client.requester_for(&request);
+                    let serving = self.serve_private_file(file, method, headers, requester, client, recorder);
+                    return Ok(Box::pin(serving).await);
                 }
                 // The access log must not contain a key.
                 recorder.set_own_page(PresentedKeys::default().take_from_query(&path));

@@ -223,6 +223,27 @@ fn connections_count_for_each_client() {
 }
 
 #[test]
+fn pipelined_request_takes_no_further_connection_beside_a_large_download() {
+    let room = Room::open(Proof::Token);
+    let [next, other] = ["next", "other"].map(|name| format!("/content/pool/{name}_1.0_amd64.deb"));
+    room.vendor.put(&next, Page::new(package(2)));
+    room.vendor.put(&other, Page::new(package(3)));
+    let large = package(1).repeat(4);
+    room.vendor.put(PACKAGE, Page::new(large.clone()).with_misbehaviour(Misbehaviour::StallAt(100_000)));
+
+    let mut connection = room.begin_download();
+    assert!(connection.read(100_000) == large[..100_000]);
+    connection.send(&room.request_text(&next));
+    assert!(request(&room.node, NEIGHBOUR, "GET", &room.vendor.private_path(&other), &[]).body == package(3));
+    assert!(room.vendor.requests(&next).is_empty());
+
+    room.vendor.origin.release_stalled_responses();
+    assert!(connection.read(large.len() - 100_000) == large[100_000..]);
+    assert_eq!(connection.read_head().unwrap().0, 200);
+    assert!(connection.read(300_008) == package(2));
+}
+
+#[test]
 fn download_ends_after_its_last_reader_has_left() {
     let room = Room::open(Proof::Password);
     let page = Page::new(package(1)).with_repeated_body(10).with_misbehaviour(Misbehaviour::TrickleFrom(100_000));
@@ -300,6 +321,16 @@ fn retry_after_a_damaged_download_gets_the_current_bytes() {
 }
 
 #[test]
+fn empty_package_is_replaced_at_the_next_request() {
+    let room = Room::open(Proof::Token);
+    room.vendor.put(PACKAGE, Page { body: Vec::new().into(), ..Page::new(package(1)) });
+    assert!(room.get(PACKAGE).body.is_empty());
+
+    room.vendor.put(PACKAGE, Page::new(package(1)));
+    assert!(request(&room.node, NEIGHBOUR, "GET", &room.vendor.private_path(PACKAGE), &[]).body == package(1));
+}
+
+#[test]
 #[ignore = "needs tests/install-dependencies"]
 fn damaged_rpm_package_is_replaced_at_the_next_request() {
     let room = Room::open(Proof::Token);
@@ -326,16 +357,6 @@ fn purge_on_any_server_removes_a_private_file() {
         run_command(&mut node.command(arguments));
     }
     assert_eq!((room.get(other).status, room.vendor.download_count(other)), (200, 1));
-}
-
-#[test]
-fn empty_package_is_replaced_at_the_next_request() {
-    let room = Room::open(Proof::Token);
-    room.vendor.put(PACKAGE, Page { body: Vec::new().into(), ..Page::new(package(1)) });
-    assert!(room.get(PACKAGE).body.is_empty());
-
-    room.vendor.put(PACKAGE, Page::new(package(1)));
-    assert!(request(&room.node, NEIGHBOUR, "GET", &room.vendor.private_path(PACKAGE), &[]).body == package(1));
 }
 
 #[test]
