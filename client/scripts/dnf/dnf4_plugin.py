@@ -70,9 +70,17 @@ class Imirror(dnf.Plugin):
         def wrapper(*arguments: Any, **options: Any) -> Any:
             if options.get('load_available_repos', True):
                 self.redirect_repositories(stage)
+                self.allow_all_mirrors()
             return method(*arguments, **options)
 
         setattr(self.base, name, wrapper)
+
+    def allow_all_mirrors(self) -> None:
+        """Undoes the limit of `makecache --timer` to one mirror, which would be the node."""
+        for repo in self.base.repos.iter_enabled():
+            if repo.id in self.url_changes:
+                with contextlib.suppress(AttributeError):
+                    repo._repo.setMaxMirrorTries(0)
 
     def sack(self) -> None:
         """Runs after dnf has loaded the metadata, warns of old copies, and repairs dnf's saved mirror lists."""
