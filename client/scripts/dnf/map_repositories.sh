@@ -39,7 +39,7 @@ parse_sections() { # COMMAND LINE…
         baseurl='' metalink='' mirrorlist='' has_credentials='' gpgcheck='' repo_gpgcheck='' sslcacert='' sslverify=1
         proxy='' proxy_username='' proxy_password='' proxy_auth_method='' enabled=1 metadata_expire='' countme=0
         fastestmirror=0 max_parallel_downloads='' max_downloads_per_mirror=$DEFAULT_DOWNLOADS is_throttled='' sync=''
-        sslclientcert='' sslclientkey=''
+        sslclientcert='' sslclientkey='' sslverifystatus=0
         ;;
       *=*) value=${section_line#*=} value=${value# } ;;
     esac
@@ -48,7 +48,7 @@ parse_sections() { # COMMAND LINE…
         proxy_username | proxy_password | proxy_auth_method | fastestmirror | metadata_expire | basearch | cachedir | \
         releasever | system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror | reposdir | \
         optional_metadata_types | sets_no_proxy | is_service | may_use_logins | sync | sslclientcert | sslclientkey | \
-        pluginpath)
+        pluginpath | sslverifystatus)
         eval "$key=\$value"
         ;;
       pkg_gpgcheck) gpgcheck=$value ;;

@@ -8,6 +8,7 @@
 use_network_settings() {
   [ -z "$sslcacert" ] || export CURL_CA_BUNDLE="$sslcacert"
   [ "$sslverify" != 0 ] || curl_options=-k
+  [ "$sslverifystatus" != 1 ] || curl_options="$curl_options --cert-status"
   [ -n "$proxy" ] || return 0
   if [ -n "$proxy_username" ]; then
     # The password goes into the environment, because other users can read a command line.

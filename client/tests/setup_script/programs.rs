@@ -702,6 +702,13 @@ fn conditional_variables_of_dnf_are_expanded() {
 }
 
 #[test]
+fn dnf_hook_demands_the_status_of_a_certificate_if_dnf_does() {
+    let code = "for sslverifystatus in 0 1; do use_network_settings; echo \"[$curl_options]\"; done";
+    let script = [installable_script_text("client.sh"), &read_script_sources()["dnf/proxy.sh"], code].concat();
+    assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), "[]\n[ --cert-status]\n");
+}
+
+#[test]
 fn dnf_warns_once_if_the_proxy_of_its_shell_would_get_the_requests_for_the_node() {
     let code = "node=node:1 http_proxy=http://ann:sesame@proxy:2; dnf_reaches_node || dnf_reaches_node";
     let script = [installable_script_text("client.sh"), &read_script_sources()["dnf/proxy.sh"], code].concat();
