@@ -4,9 +4,40 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use imirror_common::ciphers::PreferredCipher;
+use imirror_common::node_list::{FIXED_LIST_QUERY, NODE_LIST_PATH, NodeList};
+use imirror_common::site_key::SigningKey;
 use tempfile::TempDir;
 
 use crate::node::{Node, imirror_binary};
+use crate::origin::{Misbehaviour, Origin, Page};
+
+/// Starts a server that a local proxy accepts as a node, so that a test can make a node misbehave.
+pub fn start_mock_node() -> Origin {
+    let key = SigningKey::from_seed(&[1; 32]).unwrap();
+    let certificate =
+        rcgen::CertificateParams::default().self_signed(&rcgen::KeyPair::try_from(&key.to_pkcs8()).unwrap());
+    let config = rustls::ServerConfig::builder_with_provider(PreferredCipher::Aes.crypto_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let node = Origin::start_tls(
+        config.with_single_cert(vec![certificate.unwrap().into()], key.to_pkcs8().into()).unwrap().into(),
+    );
+    let list = NodeList {
+        nonce: String::new(),
+        key: key.public_key(),
+        signer: String::new(),
+        client: [127, 0, 0, 1].into(),
+        machine: None,
+        logins: false,
+        nodes: Vec::new(),
+    };
+    node.put(
+        &format!("{NODE_LIST_PATH}?{FIXED_LIST_QUERY}"),
+        Page::new(list.sign(&key, None).into()).with_misbehaviour(Misbehaviour::NoLength),
+    );
+    node.put("/-/proxy.pac", Page::new("function FindProxyForURL() {}".into()));
+    node
+}
 
 /// A local proxy on a free port. It is killed on drop.
 pub struct LocalProxy {

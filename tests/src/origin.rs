@@ -186,9 +186,10 @@ impl Origin {
                 std::thread::spawn(move || match tls_config {
                     Some(tls_config) => {
                         let session = rustls::ServerConnection::new(tls_config).unwrap();
-                        origin.serve(rustls::StreamOwned::new(session, stream), |stream| {
-                            Some(stream.conn.peer_certificates()?.first()?.to_vec())
-                        });
+                        let mut stream = rustls::StreamOwned::new(session, stream);
+                        origin.serve(&mut stream, |stream| Some(stream.conn.peer_certificates()?.first()?.to_vec()));
+                        stream.conn.send_close_notify();
+                        let _ = stream.conn.write_tls(&mut stream.sock);
                     }
                     None => origin.serve(stream, |_| None),
                 });

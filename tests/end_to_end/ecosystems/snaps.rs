@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::{fs, thread};
 
-use imirror_tests::local_proxy::LocalProxy;
+use imirror_tests::local_proxy::{LocalProxy, start_mock_node};
 use imirror_tests::machine::{LOCAL_BINARY, Machine};
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
@@ -69,11 +69,7 @@ fn public_snap_crosses_the_uplink_once_through_two_nodes_at_once() {
 #[ignore = "needs root and tests/install-dependencies"]
 fn private_and_paid_snaps_never_reach_a_node_and_a_forged_snap_is_replaced() {
     let (site, store) = start_site_and_store(0);
-    let node = Origin::start();
-    node.put(
-        "/-/proxy.pac",
-        Page::new("function FindProxyForURL() {}".into()).with_misbehaviour(Misbehaviour::NoLength),
-    );
+    let node = start_mock_node();
     for (field, value) in [("private", json!(true)), ("prices", json!({"USD": "9.99"}))] {
         store.publish("lab", snap_content(1));
         store.edit("lab", |snap| snap[field] = value);
