@@ -177,7 +177,7 @@ stage_builds() {
   [[ $security != selinux ]] || on x86 'hooks=/usr/local/lib/imirror/builds/step
     [[ $(imirror-setup --family builds 2>&1) = *"SELinux does not let"* && ! -e $hooks ]]
     [ ! -e /etc/containers/containers.conf.d/00-imirror.conf ]
-    mkdir -p $hooks; chcon -t container_ro_file_t $hooks'
+    mkdir -p $hooks ${hooks%/*}/job; chcon -t container_ro_file_t $hooks ${hooks%/*}/job'
   on x86 'imirror-setup --family builds'
   check_cached x86 debian/pool/small_1_all.deb build_image
   # The runtime offers the container's state to its `startContainer` hook on a pipe. Debian's SELinux policy withholds that

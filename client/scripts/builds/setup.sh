@@ -131,7 +131,7 @@ builds_check() {
   why='its hooks are missing or belong to an earlier version'
   [ -e "$BUILDS/step/imirror1" ] && [ -e "$JOB_HOOKS/site" ] || return
   why='SELinux does not let a container run the hooks'
-  selinux_lets_containers_run "$BUILDS/step/imirror1" || return
+  selinux_lets_containers_run "$BUILDS/step/imirror1" && selinux_lets_containers_run "$JOB_HOOKS/binary/imirror0" || return
   why="programs in $BUILDS cannot be executed"
   [ -x "$BUILDS/prepare" ] || return
   for builder in $builders; do "check_${builder}_runtime" || return; done
