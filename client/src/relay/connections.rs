@@ -84,7 +84,11 @@ impl Relay {
 
     async fn forward(&self, client: &mut TcpStream) -> io::Result<()> {
         client.set_nodelay(true)?;
-        let (node, stream) = self.connect().await.ok_or(io::ErrorKind::NotConnected)?;
+        let Some((node, stream)) = self.connect().await else {
+            // If the reset reaches apt while it connects, apt never tries the address again.
+            client.readable().await?;
+            return Err(io::ErrorKind::NotConnected.into());
+        };
         let (from_client, to_client) = client.split();
         let (from_node, to_node) = tokio::io::split(stream);
         let requests = async {

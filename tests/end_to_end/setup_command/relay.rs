@@ -46,6 +46,11 @@ impl RunningRelay {
     }
 }
 
+fn read_in_subdirectories(directory: &str, name: &str) -> impl Iterator<Item = String> {
+    let subdirectories = std::fs::read_dir(directory).unwrap().flatten();
+    subdirectories.filter_map(move |entry| std::fs::read_to_string(entry.path().join(name)).ok())
+}
+
 fn origin_with_package(misbehaviour: Misbehaviour) -> (Origin, Vec<u8>) {
     let origin = Origin::start();
     let bytes = pseudo_random_bytes(1, 3_000_001);
@@ -72,8 +77,8 @@ fn relay_ends_with_its_owner() {
     let node = Node::start(&[], "");
     let mut relay = RunningRelay::start(&[node.address()]);
     // Another test's relay can take the port, so only the list of processes shows the end.
-    let command_line = format!("relay --owner {} ", relay.owner.id());
-    let is_running = || Command::new("pgrep").args(["-f", &command_line]).output().unwrap().status.success();
+    let arguments = format!("relay\0--owner\0{}\0", relay.owner.id());
+    let is_running = || read_in_subdirectories("/proc", "cmdline").any(|line| line.contains(&arguments));
     assert!(is_running());
     relay.owner.wait().unwrap();
     wait_until(|| !is_running());
@@ -92,6 +97,9 @@ fn relay_resets_the_connections_of_a_frozen_node_and_continues_with_the_next_nod
     assert_eq!(connection.read_response(false).unwrap().status, 200);
 
     site[0].signal("-STOP");
+    // Each thread stops only when it next runs.
+    let threads = format!("/proc/{}/task", site[0].pid());
+    wait_until(|| read_in_subdirectories(&threads, "stat").all(|line| line.contains(") T ")));
     connection.send(probe);
     assert!(connection.read_head().is_none());
     assert!(relay.get_package(&origin, &[]).body == bytes);
