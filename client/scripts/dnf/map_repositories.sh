@@ -386,8 +386,11 @@ may_plugins_set_headers() {
 
 # Chooses the node when the first cacheable repository is found. Fails if there is none, if dnf cannot reach it, or if
 # one of the repository's URLs means another server to the node.
-# Reads $proxy, $usable, $list, $upstream_urls. Sets $node, and $why if it fails.
+# Reads $proxy, $usable, $list, $upstream_urls, $sslverifystatus. Sets $node, and $why if it fails.
 choose_node() {
+  case $sslverifystatus:$list$upstream_urls in
+    1:*https://*) why='its server has other settings than a node uses: sslverifystatus' && return 1 ;;
+  esac
   if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi || return
   dnf_reaches_node || return
   # shellcheck disable=SC2086

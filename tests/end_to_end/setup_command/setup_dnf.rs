@@ -581,6 +581,15 @@ fn dnf5_without_its_wrapper_sends_no_request_for_the_node_to_its_proxy() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn dnf4_still_refuses_a_mirror_that_does_not_prove_its_certificates_status() {
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    lab.client.sh("echo sslverifystatus=1 >>/etc/dnf/dnf.conf; rm -rf /var/cache/dnf");
+    let output = lab.client.sh("! dnf -y --releasever=1 --setopt=skip_if_unavailable=0 --repo=lab1 makecache 2>&1");
+    assert!(output.contains("Curl error (91)"), "{output}");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf4_reaches_a_node_on_its_own_machine_without_its_proxy() {
     let lab = DnfFixture::new(ClientDistribution::Stable);
     lab.client.sh("echo proxy=http://127.0.0.2:9 >>/etc/dnf/dnf.conf");
