@@ -136,7 +136,7 @@ add_setting() {
     # option, because -q works only as the first.
     'XferCommand = curl '* | 'XferCommand = /'*'/curl '*)
       case $line in *' -- '*) line="${line%% -- *} -L -- ${line#* -- }" ;; *) line="$line -L" ;; esac
-      ! sets_own_proxy_exceptions || transfer_obstacle="the proxy of curl would get the requests. Add 127.0.0.1 to its noproxy"
+      ! sets_own_proxy_exceptions || transfer_obstacle="the proxy of curl could get the requests. Add --noproxy 127.0.0.1 to XferCommand"
       ;;
     'SigLevel = '*) level="$level ${line#*= }" ;;
     'Server = '*) servers=$servers${line#*= }$newline && return 0 ;;
@@ -146,10 +146,13 @@ add_setting() {
 
 transfer_obstacle=''
 # Succeeds if curl could send the relay's URLs to a proxy, because its option `noproxy` overrides the variable `no_proxy`.
+# Another configuration file can contain that option too.
 # Reads $line, $HOME.
 sets_own_proxy_exceptions() {
+  case ${line##*--noproxy} in "$line" | *' -'*K* | *--config*) ;; *127.0.0.1*) return 1 ;; esac
   { printf '%s\n' "$line" && cat "${HOME:-/root}/.curlrc" "${HOME:-/root}/.config/curlrc"; } |
-    grep '^[^#]*noproxy' | grep -qv -e '127\.0\.0\.1' -e '[*]'
+    grep -E '^([^#]*(noproxy|--config|[[:space:]]-[A-Za-z]*K)|[[:space:]]*(config|-K))' |
+    grep -Eqv 'noproxy.*127\.0\.0\.1|noproxy[[:space:]=:]+.?[*].?([[:space:]]|$)'
 } 2>/dev/null
 
 # Appends the translated servers of the repository that has just ended, after its `#+` or `#-` comment.

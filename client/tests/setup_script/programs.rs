@@ -709,6 +709,33 @@ fn dnf_hook_demands_the_status_of_a_certificate_if_dnf_does() {
 }
 
 #[test]
+fn pacman_notices_curl_settings_that_could_send_the_relays_urls_to_a_proxy() {
+    let wrapper = &read_script_sources()["pacman/wrapper.sh"];
+    let function = wrapper
+        .split_inclusive("\n} 2>/dev/null\n")
+        .find_map(|it| it.split_once("\nsets_own_proxy_exceptions() "))
+        .unwrap()
+        .1;
+    for (options, curlrc, expected) in [
+        ("-C - -f", "proxy = proxy.example.org\n# noproxy = a", "1"),
+        ("", "noproxy = localhost,*.example.org", "0"),
+        ("", "noproxy = \"*\"", "1"),
+        ("", "noproxy = a,127.0.0.1", "1"),
+        ("", "config = /etc/curlrc", "0"),
+        ("--noproxy a", "noproxy = 127.0.0.1", "0"),
+        ("-sK /etc/curlrc", "", "0"),
+        ("-K /etc/curlrc --noproxy 127.0.0.1", "noproxy = a", "1"),
+    ] {
+        let home = super::Machine::with_files(&[(".curlrc", curlrc.as_bytes())]);
+        let home = home.0.path().display();
+        let script = format!(
+            "test_curl() {function}HOME='{home}' line='XferCommand = curl {options} -o %o %u'; test_curl; printf $?"
+        );
+        assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), expected, "{options}; {curlrc}");
+    }
+}
+
+#[test]
 fn dnf_warns_once_if_the_proxy_of_its_shell_would_get_the_requests_for_the_node() {
     let code = "node=node:1 http_proxy=http://ann:sesame@proxy:2; dnf_reaches_node || dnf_reaches_node";
     let script = [installable_script_text("client.sh"), &read_script_sources()["dnf/proxy.sh"], code].concat();
