@@ -177,8 +177,11 @@ is_pin_current() {
 # the pinned one. A setup without a binary keeps its key in a file of its own.
 print_installed_key() (
   key=$(sed -n 's/^key *= *//p' "$root$HERE/site" "$root$HERE/site-key")
-  ! grep -qF "\"pinned_key\": \"$key\"" "$root$STATE/state.json" ||
-    key=$(sed -n 's/^  "key": "\([A-Za-z0-9_-]*\)",$/\1/p' "$root$STATE/state.json")
+  # `ask_binary` may have found a newer key.
+  state=$work/choice/state.json
+  [ -e "$state" ] || state=$root$STATE/state.json
+  ! grep -qF "\"pinned_key\": \"$key\"" "$state" ||
+    key=$(sed -n 's/^  "key": "\([A-Za-z0-9_-]*\)",$/\1/p' "$state")
   say "$key"
 ) 2>/dev/null
 
