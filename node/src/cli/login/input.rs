@@ -94,7 +94,8 @@ fn base_url_of_repository(url: &str) -> String {
 /// Returns the `machine` entries of apt's `auth.conf` that apply to HTTPS. An entry can span several lines.
 fn read_auth_conf(input: &[u8]) -> Vec<Entry> {
     // Each machine has its line, its location, and its user and password.
-    let mut machines: Vec<(usize, &[u8], [&[u8]; 2])> = Vec::new();
+    type Machine<'a> = (usize, &'a [u8], [&'a [u8]; 2]);
+    let mut machines: Vec<Machine<'_>> = Vec::new();
     let mut keyword: Option<&[u8]> = None;
     for (line, text) in numbered_lines(input) {
         for word in words_of(text) {
