@@ -10,11 +10,11 @@ set -eu
 # Every distribution has these two small packages, and no base image includes them.
 PACKAGES='bc tree'
 
-# Adds what an installed system has and an image lacks: sudo, curl, and a user who may use sudo.
+# Adds what an installed system has and an image lacks: sudo, a downloader, and a user who may use sudo.
 prepare() { # TOOL USER
   missing=''
   command -v sudo || missing=sudo
-  command -v curl || missing="$missing curl"
+  command -v curl || command -v wget || missing="$missing wget"
   # shellcheck disable=SC2086
   [ -z "$missing" ] || install_packages "$1" $missing
   echo "$2:*:4242:4242::/tmp:/bin/sh" >>/etc/passwd
