@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Components;
 use crate::content::Url;
-use crate::fault::Fault;
+use crate::fault::{Cause, Fault};
 use crate::proxy::privacy::without_path;
 use crate::telemetry::status::{ClientError, ClientNote, Health, SettingsStatus};
 use crate::upstream::host_and_port;
@@ -56,7 +56,15 @@ fn server_of_outage(name: &str) -> String {
 
 /// Describes a fault in the form of [`Health::unreachable`].
 fn cause_and_details(fault: &Fault) -> String {
-    format!("{}; {fault}", ClientError::describe_cause_label(fault.cause_label()))
+    let cause = ClientError::describe_cause_label(fault.cause_label());
+    match &fault.cause {
+        Cause::Status { status, .. } => format!("{cause} ({status}); {fault}"),
+        // The TLS library begins every such error with these words.
+        Cause::Tls { detail, .. } if detail.contains("invalid peer certificate") => {
+            format!("{}; {fault}", Health::UNTRUSTED_CERTIFICATE)
+        }
+        _ => format!("{cause}; {fault}"),
+    }
 }
 
 impl Components {
@@ -85,6 +93,9 @@ impl Components {
         };
         let mut blocked = self.upstream.routes.blocked_hops();
         blocked.retain(|(hop, ..)| outages.iter().all(|(host, _)| host != hop));
+        let host_health = &self.upstream.host_health;
+        let reaches_other_hosts = !outages.is_empty()
+            && outages.iter().all(|(server, _)| host_health.has_other_server_responded_during_outage(server));
         let mut unreachable = describe(outages, cause_and_details);
         if let Some((server, end)) = self.upstream.host_health.stale_period().filter(|(_, end)| self.clock.now() < *end)
         {
@@ -105,6 +116,7 @@ impl Components {
         Health {
             degraded: self.store.usage().degraded.into_iter().collect(),
             unreachable,
+            reaches_other_hosts,
             skipped_mirrors: describe(skipped, cause_and_details),
             checksum_mismatches: describe(self.upstream.host_health.hosts_that_sent_wrong_content(), Fault::to_string),
             logins: self.logins.problems(),

@@ -122,6 +122,7 @@ mod tests {
             checksum_mismatches: vec!["x".into()],
             logins: vec!["x".into()],
             refused_hosts: vec!["x".into()],
+            reaches_other_hosts: false,
         };
         let outcome = crate::telemetry::Outcome::Hit;
         status.recent_requests.push(RecentRequest { at: status.node.started, url: "x".into(), outcome, bytes: 1 });

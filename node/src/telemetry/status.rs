@@ -639,6 +639,9 @@ pub struct Health {
     /// has never worked appears in [`Status::client_notes`] instead, if other servers work and few clients
     /// request it.
     pub unreachable: Vec<String>,
+    /// Whether another host has responded since those in `unreachable` failed, so that the uplink is not the cause.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reaches_other_hosts: bool,
     /// The unreachable mirrors of repositories that have a working mirror too, in the same form.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped_mirrors: Vec<String>,

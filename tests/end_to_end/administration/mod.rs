@@ -1,6 +1,7 @@
 //! Tests the access rules, the command line, the web UI and the metrics.
 
 mod access;
+mod alarms;
 mod appearance;
 mod client_list;
 mod foreign_pages;

@@ -333,7 +333,7 @@ fn changed_setting_awaits_a_restart_and_then_differs_until_it_is_acknowledged() 
     let mut site = start_site(2, &Origin::start());
     let shows = |node: &Node, text: &str| all_output(node.command(&["status"])).contains(text);
     edit_config(&site[1], "[upstream]", "[upstream]\nhttp2 = 0");
-    site[0].wait_for(|| shows(&site[0], "lab2 could not restart"));
+    site[0].wait_for(|| shows(&site[0], "lab2 will fail at its next restart"));
     edit_config(&site[1], "http2 = 0", "http2 = false");
     let pending = "lab2 needs a restart: `upstream.http2` changed";
     site[1].signal("-HUP");

@@ -18,6 +18,7 @@ const NAMED_HOSTS_MAX: usize = 1;
 impl Health {
     pub const PROXY_LOGIN_REJECTED: &str = "the proxy rejected the user name and password (407)";
     pub const PROXY_LOGIN_MISSING: &str = "the proxy requires authentication (407)";
+    pub const UNTRUSTED_CERTIFICATE: &str = "its certificate is not trusted";
     pub const PARENT_PROXY_PREFIX: &str = "parent ";
     pub const CENTRAL_PROXY_PREFIX: &str = "central proxy ";
     /// Precedes the name of the server that forwards this node's downloads.
@@ -35,7 +36,10 @@ enum OutageCause {
     /// The node's own route fails, and another server forwards its downloads.
     Detour,
     NoConnection,
-    /// The host responds, but asks the node to wait.
+    /// There is no connection to the host, while other hosts respond.
+    SingleHost,
+    Certificate,
+    /// The host responds with errors, or asks the node to wait.
     BusyHost,
     /// The node uses another mirror instead.
     SkippedMirror,
@@ -63,7 +67,10 @@ impl<'a> Outage<'a> {
     pub(super) fn all_of_node(node: &'a str, health: &'a Health, settings: &SettingsStatus) -> Vec<Self> {
         let parse = |entry: &'a String| {
             let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
-            let cause = OutageCause::of(server, reason);
+            let cause = match OutageCause::of(server, reason) {
+                OutageCause::NoConnection if health.reaches_other_hosts => OutageCause::SingleHost,
+                cause => cause,
+            };
             Self { node, has_parent_proxy: settings.has_parent_proxy(), server, reason, cause }
         };
         let skipped =
@@ -82,7 +89,7 @@ impl<'a> Outage<'a> {
             CentralProxy | Detour => RepositoryState::Working,
             _ if !servers.contains(self.server) => RepositoryState::Working,
             SkippedMirror => RepositoryState::MirrorDown,
-            RefusedByProxy | NoConnection | BusyHost => RepositoryState::Unreachable,
+            RefusedByProxy | NoConnection | SingleHost | Certificate | BusyHost => RepositoryState::Unreachable,
         }
     }
 }
@@ -101,6 +108,8 @@ impl OutageCause {
             Self::Detour
         } else if server.starts_with(Health::PARENT_PROXY_PREFIX) {
             Self::ParentProxy
+        } else if reason.starts_with(Health::UNTRUSTED_CERTIFICATE) {
+            Self::Certificate
         } else if reason.starts_with(&ClientError::describe_cause_label("status")) {
             Self::BusyHost
         } else {
@@ -175,6 +184,7 @@ fn describe(outages: &[Outage<'_>]) -> Option<Problem> {
             let verb = if node_names.len() == 1 { "uses" } else { "use" };
             Problem::new(ProblemKind::Mirror, subject, format!("{nodes} {verb} other mirrors instead of {hosts}"), "")
         }
+        OutageCause::BusyHost => alarm(format!("{nodes} cannot download from {hosts}")).with_hint(hint),
         _ => alarm(format!("{nodes} cannot reach {hosts}")).with_hint(hint),
     };
 
@@ -232,6 +242,17 @@ fn effect_and_remedy(outages: &[Outage<'_>], host_count: usize) -> (&'static str
         Some(NoConnection) => {
             ("That host or the uplink may be down. Cached packages are still served", "Check both", route_advice.into())
         }
+        Some(SingleHost) => (
+            "Other hosts respond. Cached packages are still served",
+            "Check that host",
+            "Check that host and the firewall's rules for it, or give the clients another mirror".into(),
+        ),
+        Some(Certificate) => (
+            CACHE_STILL_SERVES,
+            "Check that certificate",
+            "Check the certificate and this machine's clock. If you trust the issuer, add it to the node's trust store"
+                .into(),
+        ),
         Some(BusyHost) => {
             (CACHE_STILL_SERVES, "Wait for that host", "Wait, or choose another mirror if this continues".into())
         }

@@ -54,7 +54,7 @@ impl SettingsStatus {
     pub fn restart_problem(&self, node: &str) -> Option<Problem> {
         let problem = |summary, advice| Problem::new(ProblemKind::Restart, node, summary, advice);
         if self.is_invalid {
-            let summary = format!("{node} could not restart, because its configuration has become invalid");
+            let summary = format!("{node} will fail at its next restart, because its configuration has become invalid");
             return Some(problem(summary, "Run `sudo imirror config check` on that machine"));
         }
         let advice = "Restart that node, for example with `sudo systemctl restart imirror`";

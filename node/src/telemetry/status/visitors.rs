@@ -74,6 +74,7 @@ impl Health {
         Self {
             degraded: self.degraded,
             unreachable: self.unreachable.iter().map(|entry| without_error_message(entry)).collect(),
+            reaches_other_hosts: self.reaches_other_hosts,
             logins: self.logins.iter().map(login_name).collect(),
             ..Self::default()
         }

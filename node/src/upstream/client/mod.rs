@@ -6,6 +6,7 @@ pub(super) mod registries;
 mod repetition;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::header::LOCATION;
@@ -15,9 +16,10 @@ use super::connections::next_hop::NextHop;
 use super::headers;
 use super::host_health::HostHealth;
 use super::host_health::outages::is_overload_status;
+use super::http_versions::exchange::Exchange;
 use super::limits::dispatch::HostLimits;
 use super::redirect::{self, ReleaseRedirects};
-use super::request::{Request, Sender, UpstreamResponse};
+use super::request::{OutgoingRequest, Request, Sender, UpstreamResponse};
 use super::transport::HttpTransport;
 use crate::content::is_same_origin;
 use crate::fault::{Cause, ErrorSource, Fault};
@@ -25,6 +27,9 @@ use crate::os::clock::Clock;
 use crate::rules::access::Referral;
 use registries::RegistryClient;
 use repetition::send_with_repetition;
+
+/// How long a download waits for its response before its host is reported. apt and dnf give up after 30 seconds.
+const SILENCE_FOR_ALARM: Duration = Duration::from_secs(20);
 
 /// The upstream HTTP client.
 pub struct UpstreamClient {
@@ -170,11 +175,24 @@ impl UpstreamClient {
     async fn send_once(&self, request: Request, sender: Sender) -> Result<UpstreamResponse, Fault> {
         let (request, body) = self.transport.prepare(request, sender).boxed().await?;
         let exchange = if sender == Sender::Node && request.is_repeatable {
-            self.limits.send(&request).await?
+            self.send_and_report_silence(&request).await?
         } else {
             self.transport.exchange(&request, body).await?
         };
         self.transport.validate(request, exchange).await
+    }
+
+    /// A silent host would otherwise be noticed only at the request's timeout, which most clients do not wait for.
+    async fn send_and_report_silence(&self, request: &OutgoingRequest<'_>) -> Result<Exchange, Fault> {
+        let mut sending = self.limits.send(request).boxed();
+        loop {
+            if let Some(result) = request.requester.unless_silent_for(SILENCE_FOR_ALARM, &mut sending).await {
+                return result;
+            }
+            if !request.requester.is_queued() {
+                self.host_health.record_unanswered_download(&request.url, request.access.facts(), SILENCE_FOR_ALARM);
+            }
+        }
     }
 }
 

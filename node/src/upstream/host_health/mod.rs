@@ -2,8 +2,9 @@
 //!
 //! `records` stores why a server is avoided, and `outages` judges responses. `weaknesses` remembers why a mirror is
 //! tried later, and `repository_pauses` handles the rate limits of the repositories that build tools use.
-//! `sole_host` times an outage of the only known host.
+//! `sole_host` times an outage of the only known host, and `failing` counts the errors of a server that is up.
 
+mod failing;
 pub(super) mod outages;
 mod records;
 pub(super) mod repository_pauses;
@@ -30,6 +31,7 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::rules::access::{AccessRequest, Admitted};
 use crate::telemetry::status::{MirrorWeakness, WeakMirror};
+use failing::{FailingServers, UNPROBED_ALARM_TTL};
 pub use outages::is_refusal_of_required_file;
 use outages::{HONOURED_RETRY_AFTER_MAX, PublicServers, is_overload_status, parse_retry_after};
 use records::{HEALTH_RECORD_TTL, HealthRecordKey, HealthRecordScope, HealthRecords, ServerHealth};
@@ -47,6 +49,7 @@ pub struct HostHealth {
     routes: Arc<Routes>,
     records: HealthRecords,
     mirror_records: MirrorRecords,
+    failing_servers: FailingServers,
     public_servers: PublicServers,
     stale_period: StalePeriod,
     /// Only a member of a site pauses repositories.
@@ -83,6 +86,7 @@ impl HostHealth {
             routes,
             records: HealthRecords::new(clock.clone()),
             mirror_records: MirrorRecords::default(),
+            failing_servers: FailingServers::default(),
             public_servers: PublicServers::default(),
             stale_period: StalePeriod::default(),
             repository_pauses,
@@ -116,6 +120,9 @@ impl HostHealth {
         }
         let server = host_and_port(url);
         self.mirror_records.end_silence(&server);
+        if !response.status.is_server_error() {
+            self.failing_servers.record_success(&server);
+        }
         self.stale_period.record_response(&server, &response.via, response.status);
         let key = (HealthRecordScope::Url, url.to_string());
         match parse_retry_after(&response.headers, self.clock.now(), HONOURED_RETRY_AFTER_MAX) {
@@ -164,10 +171,32 @@ impl HostHealth {
         let key = (HealthRecordScope::ServerError, host_and_port(url));
         if response.status.is_server_error() || is_refusal_of_required_file(url, response.status) {
             let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
+            if response.status.is_server_error() {
+                self.failing_servers.record_failure(key.1.clone(), fault.clone(), self.clock.now());
+            }
             self.records.insert(key, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
         } else if !response.status.is_client_error() {
             self.records.remove(&key);
         }
+    }
+
+    /// Records that a download has had no response for `waited`, unless its server has responded to another meanwhile.
+    pub(super) fn record_unanswered_download(&self, url: &Url, access: &AccessRequest, waited: Duration) {
+        let now = self.clock.now();
+        if self.responded_at(url).is_some_and(|at| now.since(at) < waited) {
+            return;
+        }
+        self.public_servers.record(url, access);
+        let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+        let fault = Fault::new(Cause::NoResponse { host: url.host().into(), waited_ms });
+        self.failing_servers.record_failure(host_and_port(url), fault, now);
+    }
+
+    /// Returns whether another server has responded since `server` (`HOST:PORT`) went down.
+    pub fn has_other_server_responded_during_outage(&self, server: &str) -> bool {
+        let Some(outage) = self.records.get(&(HealthRecordScope::Host, server.into())) else { return false };
+        matches!(outage.health, ServerHealth::Fault(_))
+            && self.records.has_server_responded_after(outage.since, |other| self.public_servers.contains(other))
     }
 
     /// Returns the recorded fault if the URL's host is unreachable, or if the URL recently got a 429 or 503 whose
@@ -273,6 +302,11 @@ impl HostHealth {
     pub fn outages(&self, is_relevant: impl Fn(&str) -> bool) -> Vec<(String, Fault)> {
         use HealthRecordScope::{Address, BlockPage, Host, ServerError, WrongContent};
         let mut outages = self.records.list_unexpired_faults(|scope| matches!(scope, Host | BlockPage));
+        // A host that is down, or its parent proxy, explains the failures of the downloads.
+        let explains = |down: &str, server: &str| down == server || down.starts_with(PARENT_PROXY_KEY_PREFIX);
+        let mut failing = self.failing_servers.list(self.clock.now());
+        failing.retain(|(server, _)| !outages.iter().any(|(down, _)| explains(down, server)));
+        outages.extend(failing);
         outages.retain(|(host, _)| {
             host.starts_with(PARENT_PROXY_KEY_PREFIX) || (self.public_servers.contains(host) && is_relevant(host))
         });
@@ -388,7 +422,7 @@ impl HostHealth {
         self.records.insert(
             (HealthRecordScope::BlockPage, host_and_port(url)),
             ServerHealth::Fault(fault),
-            HEALTH_RECORD_TTL,
+            UNPROBED_ALARM_TTL,
         );
     }
 

@@ -105,6 +105,11 @@ impl HealthRecords {
         !self.responded.lock().is_empty()
     }
 
+    pub(super) fn has_server_responded_after(&self, time: Timestamp, counts: impl Fn(&str) -> bool) -> bool {
+        let has_responded = |it: &HealthRecord| matches!(it.health, ServerHealth::Responding) && it.since >= time;
+        self.table.lock().iter().any(|((_, server), record)| has_responded(record) && counts(server))
+    }
+
     pub(super) fn remove(&self, key: &HealthRecordKey) {
         self.table.lock().remove(key);
     }

@@ -245,6 +245,7 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
         logins: entries.clone(),
         refused_hosts: entries.clone(),
         checksum_mismatches: entries,
+        reaches_other_hosts: false,
     };
 
     let outcome = Some(Outcome::Miss);
