@@ -319,7 +319,7 @@ fn format_repository(repo: &RepositoryStatus, cached_files: Option<&FileListing>
         format!("package index not read yet{age}")
     };
     let from = describe_upstreams(repo).map(|upstreams| format!("  from {upstreams}")).unwrap_or_default();
-    format!("{}  {packages}{from}", repo.name)
+    format!("{}  {packages}{from}", repo.display_name())
 }
 
 fn format_recent_error(failure: &RecentFailure, now: Timestamp) -> String {

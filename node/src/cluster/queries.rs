@@ -14,6 +14,7 @@ pub(crate) use super::site::reports::PEER_REPORT_BYTES_MAX;
 use super::site::{ShortKey, Site};
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
+use crate::telemetry::RepositorySavings;
 use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficHistoryReplica, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
     Audience, ClientStatistics, DailyAndAllTimeTraffic, FileListQuery, PeerStatusReport, UpstreamServerTraffic,
@@ -199,6 +200,8 @@ pub(crate) struct NodeStatistics {
     pub(crate) totals: DailyAndAllTimeTraffic,
     pub(crate) traffic: TrafficHistoryReplica,
     pub(crate) servers: Vec<UpstreamServerTraffic>,
+    #[serde(default)]
+    pub(crate) repositories: RepositorySavings,
     pub(crate) clients: Vec<ClientStatistics>,
 }
 
@@ -216,9 +219,9 @@ pub(crate) struct RosterAndStatisticsMessage {
 }
 
 impl NodeStatistics {
-    /// Omits the names of clients and upstream hosts.
+    /// Omits the names of clients, upstream hosts and repositories.
     pub(crate) fn for_visitors(self) -> Self {
-        Self { servers: Vec::new(), clients: Vec::new(), ..self }
+        Self { servers: Vec::new(), repositories: RepositorySavings::default(), clients: Vec::new(), ..self }
     }
 }
 

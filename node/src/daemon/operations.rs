@@ -61,12 +61,15 @@ impl NodeQueries for Components {
             let name = self.repos.configured_name_for_url(&base).unwrap_or(base.as_str());
             match repos.iter_mut().find(|repo| repo.name == name) {
                 Some(repo) => repo.roots.push(top_level),
-                None => repos.push(RepositoryStatus {
-                    name: name.to_owned(),
-                    upstreams: Vec::new(),
-                    metalink: None,
-                    roots: vec![top_level],
-                }),
+                None => {
+                    let listed = Url::parse(&top_level.url).ok().and_then(|url| self.repos.find_by_repomd_url(&url));
+                    repos.push(RepositoryStatus {
+                        name: name.to_owned(),
+                        upstreams: listed.iter().flat_map(|it| it.mirrors()).map(|url| url.to_string()).collect(),
+                        metalink: listed.and_then(|it| it.mirror_list_url().map(ToString::to_string)),
+                        roots: vec![top_level],
+                    });
+                }
             }
         }
         let mut status = Status {
@@ -216,6 +219,10 @@ impl NodeQueries for Components {
         audience: Audience,
     ) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
         Box::pin(async move { self.search.explain_matching_files(&name, audience).await })
+    }
+
+    fn find_requests(&self, name: String) -> BoxFuture<'_, Result<Vec<status::LoggedRequest>, Fault>> {
+        Box::pin(async move { self.search.find_site_requests(&name).await })
     }
 
     fn list_files(&self, query: FileListQuery, audience: Audience) -> BoxFuture<'_, Result<FileListing, Fault>> {

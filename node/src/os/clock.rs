@@ -27,7 +27,7 @@ impl Timestamp {
     /// Returns the start of this timestamp's day in the local time zone.
     pub fn start_of_local_day(self) -> Self {
         let zoned = jiff::Timestamp::from_millisecond(i64::try_from(self.0).unwrap_or(0)).unwrap_or_default();
-        let start = zoned.to_zoned_datetime(jiff::tz::TimeZone::system()).start_of_day();
+        let start = zoned.to_zoned_datetime(local_time_zone()).start_of_day();
         start.map_or(self, |start| Self(u64::try_from(start.timestamp().as_millisecond()).unwrap_or(0)))
     }
 
@@ -39,7 +39,7 @@ impl Timestamp {
     /// Formats the timestamp in the local time zone. `format` must be a valid `strftime` format.
     pub fn format_local(self, format: &str) -> String {
         let zoned = jiff::Timestamp::from_millisecond(i64::try_from(self.0).unwrap_or(0)).unwrap_or_default();
-        zoned.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime(format).to_string()
+        zoned.to_zoned_datetime(local_time_zone()).strftime(format).to_string()
     }
 
     /// Returns the number of whole seconds since 1970-01-01 UTC.
@@ -114,6 +114,19 @@ impl MonotonicClockState {
         }
         Timestamp(self.started_at.load(Ordering::Relaxed) + uptime)
     }
+}
+
+fn local_time_zone() -> jiff::tz::TimeZone {
+    #[cfg(test)]
+    if let Some(zone) = TIME_ZONE_OF_TEST.with_borrow(Clone::clone) {
+        return zone;
+    }
+    jiff::tz::TimeZone::system()
+}
+
+#[cfg(test)]
+thread_local! {
+    pub(crate) static TIME_ZONE_OF_TEST: std::cell::RefCell<Option<jiff::tz::TimeZone>> = Default::default();
 }
 
 /// Returns the milliseconds since boot, including time spent suspended, which `Instant` would omit.

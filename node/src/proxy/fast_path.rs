@@ -23,7 +23,7 @@ use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ContentClass, classify_url, package_name_with_arch};
 use crate::fetch::{NodeHandles, facts_of_entry};
 use crate::os::clock::{Clock, Timestamp};
-use crate::repository::MetadataGenerations;
+use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules;
 use crate::rules::access::RequestedUrl;
 use crate::rules::copies::{Permit, Requirement, judge_at};
@@ -177,6 +177,8 @@ pub struct FastPathEntry {
     pub url: Url,
     /// See [`ClientRequest::mirror_list_host`].
     pub mirror_list_host: Option<Box<str>>,
+    /// See [`KnownRepositories::savings_account_for`].
+    pub savings_account: Option<Box<str>>,
     /// See [`ClientRequest::names_mirror`].
     names_mirror: bool,
     pub class: ContentClass,
@@ -214,14 +216,15 @@ pub struct FastPathCache {
     store: Store,
     site: Site,
     clock: Clock,
+    repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
     refreshes: Arc<ClientRefreshes>,
 }
 
 impl FastPathCache {
     pub(super) fn new(node: &NodeHandles, refreshes: Arc<ClientRefreshes>) -> Self {
-        let NodeHandles { store, site, clock, generations, .. } = node.clone();
-        Self { entries: Cache::new(FAST_PATH_ENTRIES_MAX), store, site, clock, generations, refreshes }
+        let NodeHandles { store, site, clock, repos, generations, .. } = node.clone();
+        Self { entries: Cache::new(FAST_PATH_ENTRIES_MAX), store, site, clock, repos, generations, refreshes }
     }
 
     /// Looks up the prepared response for a request line. Returns `None` if there is none, or if it may not be served to
@@ -312,6 +315,7 @@ impl FastPathCache {
         let entry = FastPathEntry {
             url: request.url.clone(),
             mirror_list_host: request.mirror_list_host(),
+            savings_account: self.repos.savings_account_for(&request.key),
             names_mirror: request.names_mirror,
             class: expected.class,
             hot: Arc::downgrade(hot),

@@ -14,7 +14,7 @@ use super::ResolvedUrl;
 use super::metalink::{self, MirrorList, RepomdVersions};
 use crate::config::Repo;
 use crate::content::{Digest, Url};
-use crate::family::{UrlClassification, cache_key_url};
+use crate::family::{UrlClassification, cache_key_url, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::rules::build_files;
@@ -334,6 +334,21 @@ impl KnownRepositories {
         self.find_configured_for_url(&url).map(|(name, ..)| name)
     }
 
+    /// Returns the name under which the savings for the file with the cache key `key` are counted: that of its named
+    /// repository, or else a directory within its repository. This needs no metadata, which only a peer may have.
+    pub fn savings_account_for(&self, key: &Url) -> Option<Box<str>> {
+        let by_digest = DigestRequest::from_cache_url(key.as_str());
+        let url = by_digest.as_ref().map_or(key, |request| &request.url);
+        if let Some((name, ..)) = self.find_configured_for_url(url) {
+            return Some(name.into());
+        }
+        classify_url(url).family?.metadata_format()?;
+        let path = url.as_str().split('?').next()?;
+        // These directories have thousands of subdirectories.
+        let large_dir = ["/pool/", "/dists/", "/Packages/"].into_iter().filter_map(|dir| path.rfind(dir)).max();
+        Some(path[..=large_dir.or(path.rfind('/'))?].into())
+    }
+
     /// Returns the configured repository that contains `url`, with its name and the path of `url` within it. If
     /// repositories overlap, the innermost one is chosen, and among equals one that has a keyring.
     fn find_configured_for_url<'u>(&self, url: &'u Url) -> Option<(&str, &KnownRepository, &'u str)> {
@@ -525,5 +540,35 @@ mod tests {
         register(CLIENT_MIRROR_LISTS_MAX + 1);
         assert!(!existing(0) && existing(1));
         assert_eq!(repos.repositories_with_mirror_lists().len(), CLIENT_MIRROR_LISTS_MAX);
+    }
+
+    /// Each repository, and the path of a package in it. Two repositories are nested, and one name begins with another.
+    const REPOSITORIES: [(&str, &str); 5] = [
+        ("http://example.org/debian/", "pool/main/N/p_1_amd64.deb"),
+        ("http://example.org/debian-security/", "pool/updates/N/p_1_amd64.deb"),
+        ("http://example.org/debian/extra/", "pN_1_amd64.deb"),
+        ("http://example.org/pool/fedora/", "Packages/N/p-1-1.noarch.rpm"),
+        ("http://example.org/unlisted/", "x86_64/pN-1-1.x86_64.rpm"),
+    ];
+
+    proptest::proptest! {
+        #[test]
+        fn each_repository_gets_exactly_its_own_savings_from_all_nodes(
+            hits in proptest::collection::vec((0..3_usize, 0..5_usize, 0..5000_u32, 0..1_000_000_u64), 0..300),
+        ) {
+            let repos = KnownRepositories::new(&BTreeMap::new()).unwrap();
+            let names = Vec::from_iter(REPOSITORIES[..4].iter().map(|(name, _)| *name));
+            let mut expected = BTreeMap::from_iter(names.iter().map(|name| (*name, 0)));
+            let mut nodes = [(); 3].map(|()| crate::telemetry::RepositorySavings::default());
+            for (node, repository, package, bytes) in hits {
+                let (name, path) = REPOSITORIES[repository];
+                let url = Url::parse(&format!("{name}{}", path.replace('N', &package.to_string()))).unwrap();
+                nodes[node].add(&repos.savings_account_for(&url).unwrap(), bytes);
+                expected.entry(name).and_modify(|sum| *sum += bytes);
+            }
+            let mut site = crate::telemetry::RepositorySavings::default();
+            nodes.iter().for_each(|node| site.add_all(node));
+            proptest::prop_assert_eq!(site.by_repository(&names), expected);
+        }
     }
 }

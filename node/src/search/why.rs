@@ -80,6 +80,15 @@ impl FileSearch {
         Ok(result.hidden())
     }
 
+    /// Returns the requests that [`Self::explain_matching_files`] finds for a visitor, for all matching files.
+    pub(crate) async fn find_site_requests(&self, name: &str) -> Result<Vec<LoggedRequest>, Fault> {
+        let audience = Audience::Visitor;
+        let _turn = self.wait_for_turn(audience).await?;
+        let (local, peer_histories) =
+            tokio::join!(self.request_histories_matching(name, audience), self.peer_file_histories(name, audience));
+        Ok(Vec::from_iter(merge_histories(local?, peer_histories).into_iter().flat_map(|file| file.requests)).hidden())
+    }
+
     /// Queries all peers for their logged requests and events for the files that match `name`. Each result is paired
     /// with the peer's name.
     async fn peer_file_histories(&self, name: &str, audience: Audience) -> Vec<(String, Vec<FileRequestHistory>)> {

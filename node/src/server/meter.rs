@@ -29,6 +29,7 @@ pub(super) struct ResponseRecorder {
     target: RequestTarget,
     /// See [`crate::proxy::ClientRequest::mirror_list_host`].
     pub(super) mirror_list_host: Option<Box<str>>,
+    pub(super) cache_key: Option<Url>,
     content_kind: RequestedContentKind,
     status: StatusCode,
     outcome: Outcome,
@@ -92,6 +93,7 @@ impl ResponseRecorder {
             method: method.clone(),
             target: RequestTarget::Text(String::new()),
             mirror_list_host: None,
+            cache_key: None,
             content_kind: RequestedContentKind::Other,
             status: StatusCode::OK,
             outcome: Outcome::Error,
@@ -152,6 +154,19 @@ impl ResponseRecorder {
             _ => &self.mirror_list_host,
         };
         mirror_list_host.as_deref().or_else(|| self.target.upstream_url().map(Url::host))
+    }
+
+    fn record_savings_of_repository(&self) {
+        if self.is_private() || !self.outcome.avoided_upstream_download() {
+            return;
+        }
+        let service = &self.client.service;
+        let record = |account: &str| service.telemetry.record_savings_of_repository(account, self.bytes);
+        match (&self.target, &self.cache_key) {
+            (RequestTarget::FastPath(entry), _) => entry.savings_account.as_deref().map(record),
+            (_, Some(key)) => service.repos.savings_account_for(key).as_deref().map(record),
+            (_, None) => None,
+        };
     }
 
     fn is_private(&self) -> bool {
@@ -335,6 +350,7 @@ impl Drop for ResponseRecorder {
             let may_record_host = !self.is_private() && self.error_cause.is_none();
             let host = if may_record_host { self.host_in_statistics() } else { None };
             service.telemetry.record_served_response(self.started, self.client.address, host, self.outcome, self.bytes);
+            self.record_savings_of_repository();
         }
         if self.client.permitted
             && let Some(cause) = self.fault.or(self.error_cause.as_deref())

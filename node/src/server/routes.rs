@@ -624,6 +624,7 @@ impl ClientService {
             requester,
         };
         recorder.mirror_list_host = request.mirror_list_host();
+        recorder.cache_key = Some(request.key.clone());
         Ok((request, body))
     }
 }

@@ -135,6 +135,7 @@ impl SiteStatistics {
             let own_id = self.site.own_node_id().to_string();
             self.recorder.continue_under_new_id(site_id, own_id, self.clock.wall_time());
             self.telemetry.restore_upstream_server_totals(Vec::new());
+            self.telemetry.restore_repository_savings(Default::default());
         }
         *self.twin.lock() = Some(encounter);
     }

@@ -228,6 +228,7 @@ impl SiteStatistics {
         // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the
         // two reads, so the opposite order could make those statistics add up to more than the totals.
         let servers = self.telemetry.all_time_server_totals();
+        let repositories = self.telemetry.repository_savings();
         let clients = self.own_clients();
         let now = self.clock.wall_time();
         self.recorder.record_sample(now, &self.telemetry.traffic_since_start());
@@ -237,7 +238,7 @@ impl SiteStatistics {
             .recorder
             .with_history(|history| history.replica_update_since(since.earlier_by(Duration::from_secs(10))));
         let totals = self.recorder.own_traffic_totals(now);
-        NodeStatistics { node: self.site.own_node_id(), taken_at: now, totals, traffic, servers, clients }
+        NodeStatistics { node: self.site.own_node_id(), taken_at: now, totals, traffic, servers, repositories, clients }
     }
 
     /// Updates this node's copy of a peer's statistics.

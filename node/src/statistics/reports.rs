@@ -13,7 +13,7 @@ use super::{PeerReport, SiteStatistics};
 use crate::cluster::queries::{PeerQuery, StatusReportResponse};
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
-use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficRateSeries, TrafficTotals};
+use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficRateSeries, TrafficTotals, start_of_local_hour};
 use crate::telemetry::status::PeerStatusReport;
 
 /// How long a status request waits for reports from peers.
@@ -171,7 +171,7 @@ impl SiteStatistics {
             let sum = totals_by_hour.entry(at).or_default();
             *sum = sum.plus(&totals);
         }
-        totals_by_hour.into_iter().rev().collect()
+        totals_by_hour.into_iter().rev().map(|(at, totals)| (start_of_local_hour(at), totals)).collect()
     }
 
     /// Returns the intervals of `span` that the nodes have recorded. Each node has its own entry for an interval.

@@ -107,6 +107,8 @@ impl SiteStatistics {
         let members = status.members.iter().filter(|member| member.connected || !member.is_workstation);
         let mut nodes: Vec<SiteMemberStatus> = std::iter::once(own).chain(members.map(member)).collect();
         let (servers, clients_of_absent_nodes) = self.upstream_totals_and_saved_clients(&nodes);
+        let mut repository_savings = self.telemetry.repository_savings();
+        self.records.statistics.lock().values().for_each(|peer| repository_savings.add_all(&peer.repositories));
         // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the
         // two reads, so the opposite order could make those statistics add up to more than the totals.
         self.record_traffic_sample();
@@ -138,6 +140,7 @@ impl SiteStatistics {
             incompatible,
             down: down.into_iter().map(with_traffic).collect(),
             servers,
+            repository_savings,
             clients_of_absent_nodes,
             twin: self.twin.lock().clone(),
         }

@@ -11,6 +11,7 @@ use super::state_file::read_state_file;
 use crate::content::KeyHash;
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
+use crate::telemetry::RepositorySavings;
 use crate::telemetry::status::UpstreamServerTraffic;
 
 /// The names of the statistics files in the state directory.
@@ -25,6 +26,8 @@ struct SavedServerStatistics {
     /// traffic in `servers` is ignored, because the site already counts that traffic under the original node.
     node: NodeId,
     servers: Vec<UpstreamServerTraffic>,
+    #[serde(default)]
+    repositories: RepositorySavings,
     /// The name of each package, with the cache key of its most recently requested file.
     latest_objects: Vec<(String, KeyHash)>,
 }
@@ -48,6 +51,7 @@ impl SiteStatistics {
         self.telemetry.restore_client_statistics(clients);
         if let Some(server_statistics) = server_statistics.filter(|it| it.node == self.site.own_node_id()) {
             self.telemetry.restore_upstream_server_totals(server_statistics.servers);
+            self.telemetry.restore_repository_savings(server_statistics.repositories);
             self.site.restore_last_requested_package_keys(server_statistics.latest_objects);
         }
         *self.saved_usage.lock().await = self.usage_fingerprint();
@@ -67,6 +71,7 @@ impl SiteStatistics {
         SavedServerStatistics {
             node: self.site.own_node_id(),
             servers: self.telemetry.all_time_server_totals(),
+            repositories: self.telemetry.repository_savings(),
             latest_objects: self.site.last_requested_package_keys(),
         }
     }

@@ -14,6 +14,7 @@ pub mod outcome;
 pub mod reasons;
 mod recent_requests;
 pub mod redaction;
+mod repository_savings;
 mod savings;
 pub mod status;
 pub mod text;
@@ -34,6 +35,7 @@ use crate::os::clock::Timestamp;
 use counter::{Counter, Metric, SingleLabelCounter};
 use failures::RecentFailures;
 use recent_requests::RecentRequests;
+pub use repository_savings::RepositorySavings;
 use savings::UsageStatistics;
 pub use savings::{KNOWN_CLIENTS_MAX, NodeDiscoveryMethod, STATUS_CLIENTS_MAX};
 use status::{
@@ -138,6 +140,7 @@ pub struct Telemetry {
     /// The body bytes that were sent to clients on other machines. This counter is not a Prometheus metric.
     bytes_to_remote_clients: AtomicU64,
     savings: UsageStatistics,
+    repository_savings: parking_lot::Mutex<RepositorySavings>,
     recent_failures: RecentFailures,
     recent_requests: RecentRequests,
     upstream_rates: UpstreamRates,
@@ -205,6 +208,7 @@ impl Telemetry {
             ),
             bytes_to_remote_clients: AtomicU64::new(0),
             savings: UsageStatistics::default(),
+            repository_savings: Default::default(),
             recent_failures: RecentFailures::default(),
             recent_requests: RecentRequests::default(),
             upstream_rates: UpstreamRates::default(),
@@ -231,6 +235,7 @@ impl Telemetry {
             icp_refused,
             bytes_to_remote_clients: _,
             savings: _,
+            repository_savings: _,
             recent_failures: _,
             recent_requests: _,
             upstream_rates: _,
@@ -285,6 +290,21 @@ impl Telemetry {
         // Do not list a server for a failed or denied request, because its name may be a typo.
         let server = if matches!(outcome, Outcome::Error | Outcome::Denied) { None } else { server };
         self.savings.record_served_response(now, client, server, outcome, bytes);
+    }
+
+    /// Adds saved bytes to an account of [`RepositorySavings`].
+    pub fn record_savings_of_repository(&self, account: &str, bytes: u64) {
+        self.repository_savings.lock().add(account, bytes);
+    }
+
+    /// Returns this node's savings, including those from before its last restart.
+    pub fn repository_savings(&self) -> RepositorySavings {
+        self.repository_savings.lock().clone()
+    }
+
+    /// Replaces this node's savings by repository.
+    pub fn restore_repository_savings(&self, savings: RepositorySavings) {
+        *self.repository_savings.lock() = savings;
     }
 
     /// Records whether a client updates its list of nodes automatically or has fixed node addresses.

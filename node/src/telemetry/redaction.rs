@@ -61,7 +61,7 @@ macro_rules! hide {
 hide! {
     Status { site, downloads, repos, helper, errors, recent_requests }
     RecentRequest { url }
-    SiteStatus { nodes }
+    SiteStatus { nodes, repository_savings }
     SiteMemberStatus { report }
     PeerStatusReport { downloads, errors, repos, helper, health, recent_requests }
     DownloadProgress { url }

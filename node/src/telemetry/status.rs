@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use imirror_common::site_key::SiteKey;
 use serde::{Deserialize, Serialize};
 
-use super::Outcome;
 use super::history::TrafficTotals;
+use super::{Outcome, RepositorySavings};
 use crate::os::clock::Timestamp;
 pub use address_tests::{AddressFailure, AddressKind, AddressTest};
 pub use bypass::{BYPASS_ADVICE, BYPASS_REASONS, BypassReason, RepositoryReport};
@@ -163,6 +163,7 @@ impl Status {
                 down: vec![],
                 incompatible: vec![],
                 servers: vec![],
+                repository_savings: RepositorySavings::default(),
                 clients_of_absent_nodes: vec![],
                 neighbours: vec![],
                 twin: None,
@@ -261,6 +262,9 @@ pub struct SiteStatus {
     /// period as `history.total`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<UpstreamServerTraffic>,
+    /// The bytes that all nodes have saved, by named repository or by directory.
+    #[serde(default, skip_serializing_if = "RepositorySavings::is_empty")]
+    pub repository_savings: RepositorySavings,
     /// The last known client statistics of nodes whose current status is unavailable, such as stopped nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clients_of_absent_nodes: Vec<ClientWithLastNode>,
@@ -531,6 +535,11 @@ pub struct RepositoryStatus {
 }
 
 impl RepositoryStatus {
+    /// Returns the name that the administrator or the clients use. `name` is only a cache key for a client's mirror list.
+    pub fn display_name(&self) -> &str {
+        self.metalink.as_ref().filter(|_| self.name.contains('/')).unwrap_or(&self.name)
+    }
+
     /// Returns URLs on the servers from which the repository is downloaded.
     pub fn urls(&self) -> Vec<&String> {
         let mut urls: Vec<&String> = self.upstreams.iter().chain(&self.metalink).collect();

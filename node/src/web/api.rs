@@ -84,8 +84,15 @@ pub(crate) async fn serve_authorised_request(
             };
             let sizes = if page.has_repository_sizes() { backend.repository_sizes().await } else { BTreeMap::new() };
             let filter = if page.has_traffic_chart() { ActivityFilter::parse(query) } else { ActivityFilter::NONE };
+            // A search of the logs costs as much as the chart, so a reload without the chart omits it too.
+            let found = match filter.search().filter(|_| traffic.is_some()) {
+                Some(name) => Some(backend.find_requests(name.into()).await),
+                None => None,
+            };
             html_response(with_site_snapshot(backend, visibility, |snapshot| {
-                page.render(&SiteSnapshot { repository_sizes: Some(&sizes), filter: &filter, ..*snapshot }, traffic)
+                let repository_sizes = Some(&sizes);
+                let found_requests = found.as_ref();
+                page.render(&SiteSnapshot { repository_sizes, filter: &filter, found_requests, ..*snapshot }, traffic)
             }))
         }
         Endpoint::SetupPage => {
@@ -388,6 +395,9 @@ pub(crate) mod tests {
                     ..WhyCommandResult::default()
                 })
             })
+        }
+        fn find_requests(&self, _: String) -> BoxFuture<'_, Result<Vec<LoggedRequest>, Fault>> {
+            Box::pin(std::future::ready(Ok(Vec::new())))
         }
         fn list_files(&self, _: FileListQuery, _: Audience) -> BoxFuture<'_, Result<FileListing, Fault>> {
             Box::pin(std::future::ready(Ok(FileListing::default())))

@@ -14,8 +14,8 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
     Audience, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health,
-    ImportProgress, PrefetchPackageStatus, PurgeSummary, RemovedClient, RemovedNode, Status, UplinkCheck,
-    UrlLookupResult, WhyCommandResult,
+    ImportProgress, LoggedRequest, PrefetchPackageStatus, PurgeSummary, RemovedClient, RemovedNode, Status,
+    UplinkCheck, UrlLookupResult, WhyCommandResult,
 };
 
 /// Reads the state of the node and its site.
@@ -55,6 +55,8 @@ pub trait NodeQueries: Send + Sync {
         name: String,
         audience: Audience,
     ) -> BoxFuture<'_, Result<WhyCommandResult, Fault>>;
+    /// Returns the requests in all nodes' access logs for the files that `imirror why` finds under `name`.
+    fn find_requests(&self, name: String) -> BoxFuture<'_, Result<Vec<LoggedRequest>, Fault>>;
     /// Lists the repository content that the nodes of the site have cached.
     fn list_files(&self, query: FileListQuery, audience: Audience) -> BoxFuture<'_, Result<FileListing, Fault>>;
     /// Returns the Squid store ID for each URL, or `None` where Squid should use the URL itself.

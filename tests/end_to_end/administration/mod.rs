@@ -4,6 +4,7 @@ mod access;
 mod alarms;
 mod appearance;
 mod client_list;
+mod figures;
 mod foreign_pages;
 mod internal_servers;
 mod logins;

@@ -20,6 +20,8 @@ impl TrafficHistory {
     /// the result into their copies of this history.
     pub fn replica_update_since(&self, since: Timestamp) -> TrafficHistoryReplica {
         TrafficHistoryReplica(self.rings.each_ref().map(|ring| {
+            // An hour can be stored under an earlier time than its start.
+            let since = if ring.step == 3600 { since.earlier_by(super::local_hour_offset(since)) } else { since };
             let first = since.unix_seconds() / ring.step * ring.step;
             let intervals =
                 ring.intervals_starting_within(first..=u64::MAX).filter(|(_, sums)| **sums != TrafficTotals::default());

@@ -178,8 +178,9 @@ impl TrafficHistory {
         }
         self.last = Some((now, counters));
         self.total = self.total.plus(&delta);
-        for ring in &mut self.rings {
-            ring.add(now.unix_seconds(), &delta);
+        for (span, ring) in ChartTimeSpan::ALL.into_iter().zip(&mut self.rings) {
+            let at = if span == ChartTimeSpan::Month { now.earlier_by(local_hour_offset(now)) } else { now };
+            ring.add(at.unix_seconds(), &delta);
         }
     }
 
@@ -245,6 +246,17 @@ impl TrafficHistory {
     fn ring_buffer_for(&self, span: ChartTimeSpan) -> &TrafficRingBuffer {
         &self.rings[span as usize]
     }
+}
+
+/// Returns how long after the hours of UTC those of the local day of `time` begin, such as 30 minutes in India. The
+/// hourly history is shifted by this much, so that none of its intervals contains a midnight.
+fn local_hour_offset(time: Timestamp) -> Duration {
+    Duration::from_secs(time.start_of_local_day().unix_seconds() % 3600)
+}
+
+/// Returns the real start of the hour that the history stores under the time `interval`.
+pub fn start_of_local_hour(interval: Timestamp) -> Timestamp {
+    interval + local_hour_offset(interval + Duration::from_secs(3599))
 }
 
 impl TrafficTotals {

@@ -1,55 +1,104 @@
 //! Renders the site's current activity: recent requests, downloads in progress and recent errors. For privacy, these
 //! tables never identify a client.
 
+use std::collections::BTreeSet;
+
 use super::markup::{Markup, format_bytes, html, message_to_html, render_small_print};
 use super::table::Column::{Minor, MinorText, Prose, Terminal, Text};
 use super::table::Severity::{Bad, Good, Warning};
 use super::table::{Cell, Table};
 use super::{ActivityFilter, OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::family::display_name;
+use crate::os::clock::Timestamp;
 use crate::telemetry::Outcome;
-use crate::telemetry::status::{DownloadProgress, Problem, RecentFailure, RecentRequest};
+use crate::telemetry::status::{DownloadProgress, LoggedRequest, Problem, RecentFailure, RecentRequest};
 use crate::telemetry::text::shorten_for_display;
 
 /// Maximum number of recent requests on the activity page.
 const SHOWN_RECENT_REQUESTS_MAX: usize = 50;
 
-pub(super) fn render_recent_requests_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
-    let row = |(_, request): &(&str, &RecentRequest)| {
-        request_row(snapshot, request, Cell::text(&shorten_for_display(&display_name(&request.url))))
+/// A request from a node's list of recent requests, or from its access log.
+struct ListedRequest<'a> {
+    node: &'a str,
+    at: Timestamp,
+    url: &'a str,
+    /// It is `None` if the log's format does not record it.
+    outcome: Option<Outcome>,
+    bytes: u64,
+}
+
+fn recent_requests<'a>(snapshot: &SiteSnapshot<'a>) -> impl Iterator<Item = ListedRequest<'a>> + use<'a> {
+    let convert = |(node, request): (&'a str, &'a RecentRequest)| {
+        let RecentRequest { at, url, outcome, bytes } = request;
+        ListedRequest { node, at: *at, url, outcome: Some(*outcome), bytes: *bytes }
     };
-    let requests = snapshot.status.site_recent_requests();
+    snapshot.status.site_recent_requests().into_iter().map(convert)
+}
+
+/// Returns the requests that match the filter, newest first.
+fn matching_requests<'a>(snapshot: &SiteSnapshot<'a>) -> Vec<ListedRequest<'a>> {
+    let is_from_upstream = |it: &ListedRequest<'_>| !it.outcome.is_some_and(Outcome::avoided_upstream_download);
+    let convert = |request: &'a LoggedRequest| ListedRequest {
+        node: request.node.as_deref().unwrap_or(&snapshot.status.node.name),
+        at: request.at,
+        url: &request.url,
+        outcome: if request.status >= 400 { Some(Outcome::Error) } else { request.outcome },
+        bytes: request.bytes,
+    };
+    let mut requests = Vec::from_iter(snapshot.found_requests.into_iter().flatten().flatten().map(convert));
+    let logged = BTreeSet::from_iter(requests.iter().map(|it| (it.node, it.url)));
+    requests.retain(|it| snapshot.filter.matches_source(is_from_upstream(it)));
+
+    let others = recent_requests(snapshot).filter(|it| !logged.contains(&(it.node, it.url)));
+    requests.extend(others.filter(|it| snapshot.filter.matches(it.node, it.url, is_from_upstream(it))));
+    requests.sort_by_key(|it| std::cmp::Reverse(it.at));
+    requests
+}
+
+pub(super) fn render_recent_requests_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
+    let row = |request: ListedRequest<'_>| {
+        request_row(snapshot, &request, Cell::text(&shorten_for_display(&display_name(request.url))))
+    };
     let columns = [Text("File"), Text("Source"), Minor("Size"), Minor("When")];
-    Table::new("Recent requests", &columns, requests.iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
+    Table::new("Recent requests", &columns, recent_requests(snapshot).take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
 }
 
 pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
-    let row = |(node, request): &(&str, &RecentRequest)| {
-        let mut row = request_row(snapshot, request, Cell::file_name_and_directory(&request.url));
-        row.push(Cell::text(node));
+    let row = |request: &ListedRequest<'_>| {
+        let mut row = request_row(snapshot, request, Cell::file_name_and_directory(request.url));
+        row.push(Cell::text(request.node));
         row
     };
-    let mut requests = snapshot.status.site_recent_requests();
-    requests.retain(|(node, it)| snapshot.filter.matches(node, &it.url, !it.outcome.avoided_upstream_download()));
-    if requests.is_empty() && *snapshot.filter != ActivityFilter::NONE {
-        return render_small_print(html!("No recent request matches. <a href=/-/activity>Show all activity</a>"));
+    let failure = match snapshot.found_requests {
+        Some(Err(fault)) => render_small_print(html!("The access logs were not searched: {}", fault.to_string())),
+        _ => Markup::default(),
+    };
+    let mut requests = matching_requests(snapshot);
+    if *snapshot.filter == ActivityFilter::NONE {
+        requests.truncate(SHOWN_RECENT_REQUESTS_MAX);
+    } else if requests.is_empty() {
+        return failure
+            + render_small_print(html!("No recent request matches. <a href=/-/activity>Show all activity</a>"));
     }
     let node = MinorText("Node").shown_if(snapshot.status.has_peers());
     let columns = [Text("File"), Text("Source"), Minor("Size"), Minor("When"), node];
-    Table::new("Recent requests", &columns, requests.iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row)).render()
+    Table::new("Recent requests", &columns, requests.iter().map(row)).render_first(SHOWN_RECENT_REQUESTS_MAX)
+        + failure
         + render_small_print(html!(
             "Requests for packages, images and metadata appear here as they finish. For privacy, the list omits who \
              made them, and everything that bypassed the cache."
         ))
 }
 
-fn request_row(snapshot: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
+fn request_row(snapshot: &SiteSnapshot<'_>, request: &ListedRequest<'_>, file: Cell) -> Vec<Cell> {
     let source = match request.outcome {
-        Outcome::PeerHit => Cell::badge("other node", Good),
-        Outcome::Collapsed => Cell::badge("shared download", Good),
-        Outcome::Stale => Cell::badge("cache, stale", Warning),
-        outcome if outcome.is_hit() => Cell::badge("cache", Good),
-        _ => Cell::badge("upstream", Warning),
+        None => Cell::unknown_value(),
+        Some(Outcome::PeerHit) => Cell::badge("other node", Good),
+        Some(Outcome::Collapsed) => Cell::badge("shared download", Good),
+        Some(Outcome::Stale) => Cell::badge("cache, stale", Warning),
+        Some(Outcome::Error) => Cell::badge("failed", Warning),
+        Some(outcome) if outcome.is_hit() => Cell::badge("cache", Good),
+        Some(_) => Cell::badge("upstream", Warning),
     };
     vec![file, source, Cell::formatted_size(request.bytes), Cell::time_ago(snapshot.now.since(request.at))]
 }

@@ -1,9 +1,9 @@
 //! Filters the downloads, requests and errors on the Activity page.
 
 use super::markup::{Markup, QueryString, html};
-use crate::family::display_name;
+use crate::family::SearchPattern;
 use crate::telemetry::history::ChartTimeSpan;
-use crate::web::queries::{form_parameter, percent_decode, percent_encode};
+use crate::web::queries::{form_parameter, percent_encode};
 
 const SEARCH_CHARS_MAX: usize = 200;
 
@@ -12,7 +12,7 @@ const SOURCES: [(&str, &str); 3] = [("", "All sources"), ("cache", "From the cac
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct ActivityFilter {
-    /// A part of a file's name or URL, or the name of a node.
+    /// A name that `imirror why` accepts, a part of a URL, or the name of a node.
     search: String,
     /// One of the values in [`SOURCES`].
     source: &'static str,
@@ -28,17 +28,18 @@ impl ActivityFilter {
         Self { search, source: SOURCES.into_iter().map(|(value, _)| value).find(|it| *it == chosen).unwrap_or("") }
     }
 
+    pub fn search(&self) -> Option<&str> {
+        Some(self.search.trim()).filter(|search| !search.is_empty())
+    }
+
     /// Returns whether to show a request for `url` at `node`.
     pub(super) fn matches(&self, node: &str, url: &str, is_from_upstream: bool) -> bool {
-        if !self.source.is_empty() && (self.source == "upstream") != is_from_upstream {
-            return false;
-        }
-        let search = self.search.to_lowercase();
-        let contains = |text: String| text.to_lowercase().contains(&search);
-        search.is_empty()
-            || node.to_lowercase() == search
-            || contains(percent_decode(url))
-            || contains(display_name(url))
+        let is_node = node.to_lowercase() == self.search.to_lowercase();
+        self.matches_source(is_from_upstream) && (is_node || SearchPattern::new(&self.search).matches_url(url))
+    }
+
+    pub(super) fn matches_source(&self, is_from_upstream: bool) -> bool {
+        self.source.is_empty() || (self.source == "upstream") == is_from_upstream
     }
 
     /// Returns the query string of the page with this filter and a chart of `span`.

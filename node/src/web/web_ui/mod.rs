@@ -23,9 +23,10 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
-use crate::telemetry::status::{Health, Status};
+use crate::telemetry::status::{Health, LoggedRequest, Status};
 use crate::telemetry::text::format_rough_duration;
 pub use activity::{download_table, problem_and_error_table};
 pub use activity_filter::ActivityFilter;
@@ -57,6 +58,8 @@ pub struct SiteSnapshot<'a> {
     /// The cached bytes by repository. They are measured only for the Repositories page.
     pub repository_sizes: Option<&'a BTreeMap<String, u64>>,
     pub filter: &'a ActivityFilter,
+    /// The logged requests that match the filter, if the logs have been searched.
+    pub found_requests: Option<&'a Result<Vec<LoggedRequest>, Fault>>,
     pub now: Timestamp,
 }
 
@@ -77,6 +80,7 @@ impl<'a> SiteSnapshot<'a> {
             ten_seconds: &[],
             repository_sizes: None,
             filter: &NO_FILTER,
+            found_requests: None,
             now,
         }
     }
@@ -253,10 +257,13 @@ impl AutoUpdatingPage {
             let chart = traffic::render_traffic_chart(span, &rates, snapshot.filter);
             render_section("chart", Plain("Traffic by source"), chart) + snapshot.filter.render_form(span)
         });
+        // `page.js` keeps a section that a reload omits.
+        let lacks_search_results = snapshot.filter.search().is_some() && snapshot.found_requests.is_none();
+        let sections = self.sections.iter().filter(|it| !(lacks_search_results && it.id == "requests"));
         let content = html!(
             "{}{}<noscript><p class=note>Reload the page to update the numbers.</p></noscript>",
             chart_and_form,
-            self.sections.iter().map(|it| render_section(it.id, it.heading, it.body(snapshot))).collect::<Markup>()
+            sections.map(|it| render_section(it.id, it.heading, it.body(snapshot))).collect::<Markup>()
         );
         render_page(snapshot.status, snapshot.now, self.path, self.title, content)
     }

@@ -1,7 +1,7 @@
 //! Renders the tables of known repositories and of the most requested packages, and each node's progress in prefetching
 //! packages.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::SiteSnapshot;
@@ -21,8 +21,9 @@ const SHOWN_NOT_FOUND_PACKAGES_MAX: usize = 10;
 
 /// Returns the table of the repositories that the site's clients use.
 pub fn repository_table(snapshot: &SiteSnapshot<'_>) -> Table {
+    let savings = savings_by_repository(snapshot);
     let row = |repo: &&RepositoryStatus| {
-        let mut name = Cell::text(&repo.name);
+        let mut name = Cell::text(repo.display_name());
         // A repository without a `[repos.NAME]` section is named by its URL, and the node has no `/NAME/` path for it.
         if !repo.name.contains('/') {
             name = name.with_note(&format!("http://{}/{}/", snapshot.status.node.address, repo.name));
@@ -35,7 +36,7 @@ pub fn repository_table(snapshot: &SiteSnapshot<'_>) -> Table {
             name,
             state_cell(snapshot, repo, is_unused),
             size.flatten().map_or_else(Cell::unknown_value, Cell::formatted_size),
-            savings_cell(snapshot, repo),
+            Cell::formatted_size(savings.get(repo.name.as_str()).copied().unwrap_or(0)),
             age.map_or_else(Cell::unknown_value, Cell::time_ago),
             packages.map_or_else(Cell::unknown_value, Cell::formatted_number),
             Cell::optional_text(describe_upstreams(repo).as_deref()),
@@ -52,6 +53,7 @@ pub fn repository_table(snapshot: &SiteSnapshot<'_>) -> Table {
 /// Describes the mirrors of a named repository.
 pub fn describe_upstreams(repo: &RepositoryStatus) -> Option<String> {
     match (&repo.metalink, repo.upstreams.as_slice()) {
+        (Some(_), all) if repo.name.contains('/') => Some(format_count_with_noun(all.len() as u64, "mirror")),
         (Some(metalink), all) => {
             Some(format!("{} listed by {metalink}", format_count_with_noun(all.len() as u64, "mirror")))
         }
@@ -62,15 +64,24 @@ pub fn describe_upstreams(repo: &RepositoryStatus) -> Option<String> {
 }
 
 pub(super) fn render_repositories(snapshot: &SiteSnapshot<'_>) -> Markup {
-    let table = repository_table(snapshot);
+    let mut table = repository_table(snapshot);
     if table.rows.is_empty() {
         return render_small_print(html!("A repository appears here when a client first requests its metadata."));
     }
-    table.render()
-        + render_small_print(html!(
-            "Sizes count the copy on each node. Savings are recorded by upstream host, so repositories on one host show \
-             the same figure."
-        ))
+
+    let total = snapshot.status.site.history.total.bytes_saved;
+    let rest = savings_by_repository(snapshot).into_values().fold(total, u64::saturating_sub);
+    let columns = table.columns.clone();
+    let footer = |subject, saved| {
+        let cell = |heading| if heading == "Saved" { Cell::formatted_size(saved) } else { Cell::text("") };
+        std::iter::once(subject).chain(columns.iter().skip(1).map(|column| cell(column.heading()))).collect()
+    };
+    if rest > 0 {
+        let subject = html!("Other<small>Images, other content, and traffic whose repository was not recorded</small>");
+        table = table.with_footer_row("other", footer(Cell::from_html(subject), rest));
+    }
+    table.with_footer_row("total", footer(Cell::text("Total"), total)).render()
+        + render_small_print(html!("Sizes count the copy on each node."))
 }
 
 fn state_cell(snapshot: &SiteSnapshot<'_>, repo: &RepositoryStatus, is_unused: bool) -> Cell {
@@ -83,14 +94,9 @@ fn state_cell(snapshot: &SiteSnapshot<'_>, repo: &RepositoryStatus, is_unused: b
     }
 }
 
-fn savings_cell(snapshot: &SiteSnapshot<'_>, repo: &RepositoryStatus) -> Cell {
-    let hosts: BTreeSet<_> =
-        repo.urls().into_iter().filter_map(|url| Some(Url::parse(url).ok()?.host().to_owned())).collect();
-    let servers = snapshot.status.site.servers.iter().filter(|server| hosts.contains(&server.name));
-    servers
-        .map(|server| server.bytes_saved)
-        .reduce(u64::saturating_add)
-        .map_or_else(Cell::unknown_value, Cell::formatted_size)
+fn savings_by_repository<'a>(snapshot: &SiteSnapshot<'a>) -> BTreeMap<&'a str, u64> {
+    let names = Vec::from_iter(snapshot.status.site_repos().into_iter().map(|repo| repo.name.as_str()));
+    snapshot.status.site.repository_savings.by_repository(&names)
 }
 
 /// Returns the table of the most requested packages.

@@ -134,3 +134,54 @@ pub(super) fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestam
     }
     days
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::os::clock::TIME_ZONE_OF_TEST;
+    use crate::telemetry::history::{TrafficHistory, start_of_local_hour};
+    use crate::telemetry::status::{DailyAndAllTimeTraffic, Health, Status};
+
+    /// Three of these zones begin daylight saving time during the generated traffic.
+    const ZONES: [&str; 6] = [
+        "UTC0",
+        "IST-5:30",
+        "NPT-5:45",
+        "NST3:30NDT,M3.2.0,M11.1.0",
+        "PST8PDT,M3.2.0,M11.1.0",
+        "CHAST-12:45CHADT,M3.2.0,M11.1.0",
+    ];
+
+    proptest! {
+        #[test]
+        fn each_request_counts_on_its_own_local_day(
+            zone in prop::sample::select(&ZONES[..]),
+            pauses in prop::collection::vec(0..7200_u64, 1..150),
+        ) {
+            TIME_ZONE_OF_TEST.set(Some(jiff::tz::TimeZone::posix(zone).unwrap()));
+            let mut now = Timestamp(1_804_896_000_000);
+            let mut history = TrafficHistory::default();
+            let mut expected = BTreeMap::<Timestamp, u64>::new();
+            for (requests, pause) in (1..).zip(pauses) {
+                now = now + Duration::from_secs(pause);
+                history.record_counter_sample(now, TrafficTotals { requests, ..TrafficTotals::default() });
+                *expected.entry(now.start_of_local_day()).or_default() += 1;
+            }
+
+            let midnight = now.start_of_local_day();
+            let today = history.traffic_since(midnight, now);
+            let mut status = Status::example();
+            status.site.history = DailyAndAllTimeTraffic { today, total: history.all_time_totals(), midnight };
+            let hours = Vec::from_iter(history.hourly_totals(now, 744).into_iter().map(|(at, it)| (start_of_local_hour(at), it)));
+            let days = daily_traffic_totals(&SiteSnapshot::new(&status, &Health::default(), &hours, now));
+            let days = days.into_iter().map(|(day, it)| (day, it.requests)).filter(|(_, requests)| *requests > 0);
+            prop_assert_eq!(BTreeMap::from_iter(days), expected);
+            let hours_of_today = hours.iter().filter(|(at, _)| *at >= midnight);
+            prop_assert_eq!(hours_of_today.map(|(_, it)| it.requests).sum::<u64>(), today.requests);
+        }
+    }
+}

@@ -153,7 +153,7 @@ impl Column {
         if is_shown { self } else { Self::Hidden }
     }
 
-    fn heading(self) -> &'static str {
+    pub(super) fn heading(self) -> &'static str {
         match self {
             Self::Text(heading) | Self::Prose(heading) | Self::Number(heading) => heading,
             Self::Minor(heading) | Self::MinorText(heading) | Self::MinorProse(heading) => heading,
