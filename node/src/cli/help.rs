@@ -17,6 +17,28 @@ const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
     ("Generate documentation and completions", &["man", "completions"]),
 ];
 
+/// The global options that only a few subcommands use, each with those subcommands.
+const RARE_OPTIONS: [(&str, &[&str]); 4] = [
+    ("cache_dir", &["run", "install", "doctor", "config"]),
+    ("cache_size", &["run", "install", "doctor", "config"]),
+    ("proxy", &["run", "install", "doctor", "config", "login"]),
+    ("listen", &["run", "install", "doctor", "config", "site", "client-config", "apt-proxy-detect"]),
+];
+
+/// Hides the global options from the help of the subcommands that ignore them.
+pub(super) fn hide_unused_options(root: Command) -> Command {
+    let globals = Vec::from_iter(root.get_arguments().cloned());
+    root.mut_subcommands(|command| {
+        let is_unused =
+            |id: &str| RARE_OPTIONS.iter().any(|(it, users)| *it == id && !users.contains(&command.get_name()));
+        let is_own = |id: &clap::Id| command.get_arguments().any(|own| own.get_id() == id);
+        let unused = globals.iter().filter(|option| is_unused(option.get_id().as_str()) && !is_own(option.get_id()));
+        // A subcommand's own option takes the place of the global one with the same ID.
+        let hidden = Vec::from_iter(unused.map(|option| option.clone().hide(true)));
+        command.args(hidden)
+    })
+}
+
 /// Returns the clap template for the top-level help.
 pub(super) fn help_template() -> StyledStr {
     let root = super::Command::augment_subcommands(Command::new("imirror"));

@@ -61,7 +61,7 @@ pub fn main() -> ExitCode {
         return imirror_client::cli::main(arguments);
     }
     let command = Arguments::command().version(&*imirror_common::build::version_flag_text().leak());
-    let matches = command.try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
+    let matches = help::hide_unused_options(command).try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
     let is_json = has_json_flag(&matches);
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(error));
     for option in unused_options::find(&matches, &arguments) {
@@ -161,9 +161,11 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let status: Status = request_node_api(&socket, "GET", Endpoint::Status.path())?;
             let health: Health = request_node_api(&socket, "GET", Endpoint::HealthReport.path())?;
             let is_service = socket.parent() == Path::new(control::SERVICE_CONTROL_SOCKET).parent();
-            print_text_or_json(&status, output, |status| {
-                let counts = readers::count_cached_files(&socket, status);
-                status::format_status(status, &health, &counts, is_service, Clock::system().now(), terminal_width())
+            let now = Clock::system().now();
+            let with_problems = status::StatusOutput { status: &status, problems: status.problems(&health, now) };
+            print_text_or_json(&with_problems, output, |_| {
+                let counts = readers::count_cached_files(&socket, &status);
+                status::format_status(&status, &health, &counts, is_service, now, terminal_width())
             })?;
         }
         Command::Nodes { command: None, output } => readers::show_nodes(&socket_for_read_only_command()?, output)?,

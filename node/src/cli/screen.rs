@@ -35,7 +35,7 @@ pub(super) fn format_why_output(
 ) -> String {
     if explanation.found.is_empty() {
         return format!(
-            "No client has requested {}, and no known repository lists it. Check the spelling.\n",
+            "No client has requested {}, and no known repository lists it. Check the spelling. Private files are not listed.\n",
             replace_control_characters(&explanation.name)
         );
     }

@@ -30,6 +30,14 @@ struct StatusScreen {
     width: usize,
 }
 
+/// The output of `imirror status --json`.
+#[derive(serde::Serialize)]
+pub(super) struct StatusOutput<'a> {
+    pub(super) problems: Vec<Problem>,
+    #[serde(flatten)]
+    pub(super) status: &'a Status,
+}
+
 pub(super) const SHOWN_REPOSITORIES_MAX: usize = 3;
 
 /// Formats the status, truncating rows to `width` columns. `is_service` is whether the node is the systemd service.
@@ -112,7 +120,11 @@ fn add_problems(screen: &mut StatusScreen, problems: &[Problem], is_service: boo
         screen.add_list(&first.kind.label(), 2, similar, ToString::to_string);
         sentences = first.effect.split_terminator(". ").chain(first.hint).collect();
     }
-    if problems.iter().any(|problem| !problem.advice.is_empty()) {
+    let is_complete = |problem: &&Problem| {
+        problem.advice.is_empty()
+            || problem.hint.is_some_and(|hint| hint.starts_with("Run `") || hint == problem.advice)
+    };
+    if !problems.iter().all(is_complete) {
         sentences.push(if is_service {
             "Run `sudo imirror doctor` for advice"
         } else {

@@ -135,6 +135,7 @@ impl Components {
             has_no_uplink: !self.config.upstream.uplink,
             is_service_disabled: super::service::is_disabled(),
             refusal_of_all_clients: self.upstream.routes.refusal_of_all_clients(),
+            access_log: self.telemetry.access_log().map(|log| log.path().display().to_string()),
             is_invalid: changed.is_none(),
             awaiting_restart: changed.unwrap_or_default(),
         }

@@ -226,7 +226,12 @@ impl NodeQueries for Components {
     }
 
     fn list_files(&self, query: FileListQuery, audience: Audience) -> BoxFuture<'_, Result<FileListing, Fault>> {
-        Box::pin(self.search.list_site_files(query, audience))
+        Box::pin(async move {
+            let listing = self.search.list_site_files(query, audience).await?;
+            let mut absent = self.statistics.names_of_down_nodes();
+            absent.extend(listing.unanswered);
+            Ok(FileListing { unanswered: absent.into_iter().collect(), ..listing })
+        })
     }
 
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {

@@ -476,7 +476,7 @@ impl ResponseEvaluator {
                 return FetchOutcome::Stale(fault);
             }
             if results.not_found_count > 0 {
-                return FetchOutcome::Stale(Fault::internal("a mirror responded with 404 or 410 for the cached file"));
+                return FetchOutcome::Stale(Fault::internal("the mirror has deleted it, but recent metadata lists it"));
             }
         }
         // The checksums from top-level metadata can outlast its cached copy.

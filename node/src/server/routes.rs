@@ -56,7 +56,8 @@ enum Destination {
         /// False if the client uses the node as its proxy, or if the request was meant for another server.
         is_addressed_to_node: bool,
     },
-    AptCacherReport,
+    /// A well-known path, and the node's own path to which it leads.
+    Moved(&'static str),
 }
 
 impl ClientService {
@@ -86,10 +87,10 @@ impl ClientService {
                 }
                 Ok(response)
             }
-            Destination::AptCacherReport => {
+            Destination::Moved(location) => {
                 recorder.set_own_page(request.uri().path().into());
                 let mut response = ProxyResponse::text(StatusCode::FOUND, "See /-/ for the web UI.\n", Outcome::Own);
-                response.headers.insert(LOCATION, HeaderValue::from_static("/-/"));
+                response.headers.insert(LOCATION, HeaderValue::from_static(location));
                 Ok(response)
             }
         }
@@ -118,9 +119,14 @@ impl ClientService {
             IntendedServer::Node => None,
         };
         let is_addressed_to_node = request.uri().authority().is_none() && server.is_none();
-        // Bookmarks and scripts that test for apt-cacher-ng request its report page.
-        if is_addressed_to_node && request.uri().path() == "/acng-report.html" {
-            return Ok(Destination::AptCacherReport);
+        if is_addressed_to_node {
+            match request.uri().path() {
+                // Bookmarks and scripts that test for apt-cacher-ng request its report page.
+                "/acng-report.html" => return Ok(Destination::Moved("/-/")),
+                // Browsers request this for every page that names no icon, such as the metrics.
+                "/favicon.ico" => return Ok(Destination::Moved("/-/assets/icon.svg")),
+                _ => {}
+            }
         }
 
         let target = match server.map(|url| url.as_str().parse()) {

@@ -96,6 +96,10 @@ impl AccessLog {
         Ok(Some(Self { log_format, path: path.to_owned(), shared, writer: Some(writer) }))
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Formats a finished request as a log line and queues the line for writing. Never blocks on the disk.
     pub fn write(&self, record: &AccessRecord<'_>) {
         thread_local! {

@@ -81,6 +81,7 @@ fn parse_squid_line(line: &str) -> Option<LoggedRequest> {
         "TCP_MISS" if status >= 500 => Some(Outcome::Error),
         "TCP_MISS" if from.starts_with("SIBLING_HIT") => Some(Outcome::PeerHit),
         "TCP_MISS" => Some(Outcome::Miss),
+        "NONE" if status < 400 => Some(Outcome::Own),
         code => Outcome::ALL.into_iter().find(|outcome| outcome.squid_result_code(status) == code),
     };
     Some(LoggedRequest {

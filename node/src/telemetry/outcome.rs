@@ -89,7 +89,7 @@ impl Outcome {
             Self::Pass => "passed through from upstream and not cached",
             Self::Denied => "refused",
             Self::Error => "failed",
-            Self::Own => "served by the web UI or API",
+            Self::Own => "served by this node itself",
         }
     }
 

@@ -456,3 +456,63 @@ fn bandwidth_savings_survive_a_restart() {
     let rates = series["upstream"].as_array().unwrap();
     assert!(rates.len() == 744 && rates.iter().any(|rate| rate.as_u64() > Some(0)), "{series}");
 }
+
+#[test]
+#[ignore = "needs chromium-headless-shell"]
+fn open_page_says_when_its_node_is_frozen_or_stopped() {
+    let (_origin, mut node, download) = start_busy_node();
+    drop(download);
+    let mut browser = Browser::start();
+    browser.open(&format!("http://{}/-/", node.address()));
+    let is_live = "live.textContent === 'Live' && lost.hidden && state.innerText.includes('Healthy')";
+    let is_lost =
+        "/lab1 does not respond.* \\d+ s old/.test(lost.innerText) && !lost.hidden && !state.checkVisibility()";
+    browser.wait_for(is_live);
+    node.signal("-STOP");
+    browser.wait_for(is_lost);
+    node.signal("-CONT");
+    browser.wait_for(is_live);
+    node.stop();
+    browser.wait_for(is_lost);
+    check_appearance(&mut browser, "stopped");
+}
+
+#[test]
+#[ignore = "needs chromium-headless-shell"]
+fn live_update_keeps_the_focus_on_the_details_of_an_alarm() {
+    let origin = Origin::start();
+    let mut site = start_site(2, &origin);
+    origin.stop_listening();
+    assert_eq!(site[0].get(&origin.url("/pool/a_1_amd64.deb")).status, 502);
+    let mut browser = Browser::start();
+    browser.open(&format!("http://{}/-/", site[0].address()));
+    browser.wait_for("live.textContent === 'Live' && state.querySelector('summary')");
+    browser.eval("state.querySelector('summary').focus()");
+    site[1].stop();
+    browser.wait_for("state.innerText.includes('1 of 2 nodes')");
+    browser.press_key("Enter");
+    assert_eq!(browser.eval("document.activeElement.matches('details[open] > summary')"), true);
+}
+
+#[test]
+fn pages_name_a_stopped_node_and_the_real_log_and_keep_the_order_of_clients() {
+    let origin = Origin::start();
+    let mut site = start_site(2, &origin);
+    let get = |node: &Node, path: &str| node.request("GET", path, &node.address(), &[]);
+    let page = |node: &Node, path: &str| String::from_utf8(get(node, path).body).unwrap();
+    assert_eq!(get(&site[0], "/favicon.ico").header("location"), Some("/-/assets/icon.svg"));
+    assert!(page(&site[0], "/-/").contains("No clients have used this site yet"));
+
+    origin.put("/pool/vlc_1_amd64.deb", Page::new(vec![1; 100]));
+    assert_eq!(site[1].get(&origin.url("/pool/vlc_1_amd64.deb")).status, 200);
+    let log = site[1].dir().join("state/access.log").display().to_string();
+    site[0].wait_for(|| page(&site[0], "/-/machines?search=127.0.0.1").contains(&log));
+    let form = page(&site[0], "/-/machines?sort=requests&reverse=on");
+    assert!(form.contains("name=sort value=requests><input type=hidden name=reverse value=on>"), "{form}");
+
+    site[1].stop();
+    site[0].wait_for(|| page(&site[0], "/-/files?pattern=vlc").contains("are down or did not respond: lab2."));
+    let status = || site[0].command(&["status", "--json"]).output().unwrap().stdout;
+    let problem = || serde_json::from_slice::<serde_json::Value>(&status()).unwrap()["problems"][0].clone();
+    site[0].wait_for(|| problem()["kind"] == "down" && problem()["subject"] == "lab2" && problem()["is_alarm"] == true);
+}

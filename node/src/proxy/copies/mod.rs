@@ -304,7 +304,11 @@ impl CopyFinder {
                 (self.open_fallback_metadata(request).await.or(cached), Outcome::RefreshUnmodified)
             }
             FetchOutcome::Stale(fault) => {
-                tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
+                if fault.is_upstream_unreachable() {
+                    tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
+                } else {
+                    tracing::debug!(url = %request.url, %fault, "served from the cache without upstream's confirmation");
+                }
                 (self.open_fallback_metadata(request).await.or(cached), Outcome::Stale)
             }
             FetchOutcome::AlreadyStored => {

@@ -70,7 +70,7 @@ pub struct FileListing {
     /// Whether `total` is exact. If several nodes have sent only their first matches, files that are cached on more
     /// than one node cannot all be recognised, and `total` is only a lower bound.
     pub is_total_exact: bool,
-    /// The nodes whose files are missing from the result, because they did not respond or run an older version.
+    /// The nodes whose files are missing from the result, because they are down or did not respond.
     pub unanswered: Vec<String>,
 }
 
@@ -99,7 +99,9 @@ impl FileListing {
         }
         if !self.unanswered.is_empty() {
             let nodes = self.unanswered.join(", ");
-            sentences.push(format!("These nodes did not respond, or run a version that cannot list files: {nodes}."));
+            sentences.push(format!(
+                "The files of these nodes are missing, because they are down or did not respond: {nodes}."
+            ));
         }
         sentences
     }

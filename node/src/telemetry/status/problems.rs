@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use serde::{Serialize, Serializer};
+
 use super::address_tests::port_of;
 use super::outages::{self, INTERNAL_HOST_ADVICE, REFUSED_HOST_HINT, is_refused_by_proxy};
 use super::{BYPASS_REASONS, DownNode, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
@@ -133,9 +135,11 @@ impl Problem {
 
     /// Returns the problem with its details.
     pub fn in_full(&self) -> String {
+        // The details of an outage name its cause again, but not a consequence that follows the cause.
+        let repeats_cause = self.kind == ProblemKind::Unreachable && !self.reason.contains(", so ");
         if self.details.is_empty() {
             self.to_string()
-        } else if self.details.starts_with(&self.reason) {
+        } else if repeats_cause || self.details.starts_with(&self.reason) {
             format!("{}: {}", self.summary, self.details)
         } else {
             format!("{self}; {}", self.details)
@@ -146,6 +150,17 @@ impl Problem {
     pub fn effect_and_advice(&self) -> String {
         let sentences = [self.effect, &self.advice].into_iter().filter(|text| !text.is_empty());
         Vec::from_iter(sentences.map(|text| format!("{text}."))).join(" ")
+    }
+}
+
+impl Serialize for Problem {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { kind, subject, summary, reason, details, effect, advice, .. } = self;
+        let fields = serde_json::json!({
+            "kind": kind.name(), "is_alarm": kind.is_alarm(), "subject": subject, "summary": summary,
+            "reason": reason, "details": details, "effect": effect, "advice": advice,
+        });
+        fields.serialize(serializer)
     }
 }
 

@@ -43,6 +43,9 @@ pub struct SettingsStatus {
     /// Why the server serves no clients, with the remedy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal_of_all_clients: Option<String>,
+    /// The path of the access log.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access_log: Option<String>,
 }
 
 impl SettingsStatus {

@@ -192,6 +192,13 @@ impl Status {
         self.site.nodes.len() + self.site.down.len() > 1
     }
 
+    /// Returns the path of the access log on the machine of the node with this name.
+    pub fn access_log_of(&self, node: &str) -> Option<&str> {
+        let others = self.peer_status_reports().map(|(name, report)| (name, &report.settings));
+        let mut all = std::iter::once((self.node.name.as_str(), &self.settings)).chain(others);
+        all.find(|(name, _)| *name == node)?.1.access_log.as_deref()
+    }
+
     /// Returns the downloads in progress, each with the name of its node. This node's downloads come first.
     pub fn site_downloads(&self) -> Vec<(&str, &DownloadProgress)> {
         let own = self.downloads.iter().map(|download| (self.node.name.as_str(), download));

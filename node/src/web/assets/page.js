@@ -3,8 +3,9 @@
 
 (() => {
   const byId = (id) => document.getElementById(id);
-  const RETRY_MS = 15_000;
   const CHART_RELOAD_MS = 10_000;
+  // The node sends an event every two seconds. A frozen node keeps the connection open.
+  const SILENCE_MS = 10_000;
 
   // The node has put the key into a cookie. Remove it from the address bar, where others could see or copy it.
   const address = new URL(location.href);
@@ -124,6 +125,8 @@
   let chartLoadedAt = Date.now();
   let source = null;
   let retry = 0;
+  let updatedAt = Date.now();
+  let ageTimer = 0;
   let isReloading = false;
 
   // Shows the connection state of the live updates. The text is set only if it changed, because screen readers announce
@@ -133,6 +136,17 @@
       live.textContent = text;
       live.className = state;
     }
+  };
+
+  // Replaces the site's state with a warning, because the page no longer knows that state.
+  const showLoss = () => {
+    const seconds = Math.round((Date.now() - updatedAt) / 1000);
+    const age = seconds < 120 ? `${seconds} s` : seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
+    byId("age").textContent = age;
+    byId("lost").hidden = false;
+    tellState("Disconnected, retrying", "off");
+    clearTimeout(ageTimer);
+    ageTimer = setTimeout(showLoss, 1000);
   };
 
   // Replaces a page section with new HTML. Assigning `innerHTML` is safe, because the node generates the markup and
@@ -148,6 +162,7 @@
     // The text of a problem can contain a duration, so its numbers do not identify it.
     const nameOf = (details) => details.firstChild.textContent.replace(/\d+ \w+/g, "");
     const opened = [...body.querySelectorAll("details[open]")].map(nameOf);
+    const focused = active?.matches("summary") ? nameOf(active.parentNode) : null;
     shown.set(id, markup);
     body.innerHTML = markup;
     for (const details of body.querySelectorAll("details")) details.open = opened.includes(nameOf(details));
@@ -156,9 +171,10 @@
     offerSorting(body);
     if (selectedBar !== null && body.querySelector(".days")) selectBar(body.querySelector(".days"), selectedBar);
     if (scrolled) body.querySelector(".rows")?.scrollTo({ left: scrolled });
-    // Restore the keyboard focus: find the new version of the focused button or link by its ID or `href`.
+    // Restore the keyboard focus: find the new version of the focused element by its text, ID or `href`.
     const same = active?.id ? `#${CSS.escape(active.id)}` : `[href="${CSS.escape(active?.getAttribute("href") ?? "")}"]`;
-    if (active) body.querySelector(same)?.focus({ preventScroll: true });
+    const summary = [...body.querySelectorAll("summary")].find((it) => nameOf(it.parentNode) === focused);
+    if (active) (summary ?? body.querySelector(same))?.focus({ preventScroll: true });
   };
 
   // Server-sent events contain only the sections of the Overview page, because the other pages have long tables. The
@@ -178,8 +194,18 @@
     }
   };
 
-  const listen = () => {
+  // A connection to a machine that has lost power never fails, so a silent one is replaced.
+  const awaitEvent = () => {
     clearTimeout(retry);
+    retry = setTimeout(() => {
+      showLoss();
+      listen();
+    }, SILENCE_MS);
+  };
+
+  const listen = () => {
+    source?.close();
+    awaitEvent();
     source = new EventSource("/-/api/events");
     source.onmessage = (message) => {
       const event = JSON.parse(message.data);
@@ -189,13 +215,13 @@
         reloadSections();
       }
       byId("up").textContent = event.up;
+      updatedAt = Date.now();
+      clearTimeout(ageTimer);
+      byId("lost").hidden = true;
       tellState("Live", "on");
+      awaitEvent();
     };
-    source.onerror = () => {
-      tellState("Disconnected, retrying", "off");
-      // Browsers do not reconnect automatically after an error response such as 503.
-      if (source.readyState === EventSource.CLOSED) retry = setTimeout(listen, RETRY_MS);
-    };
+    source.onerror = showLoss;
   };
 
   if (live) {
@@ -206,6 +232,9 @@
       clearTimeout(retry);
       if (!document.hidden) listen();
     });
-    addEventListener("pagehide", () => source.close());
+    addEventListener("pagehide", () => {
+      source.close();
+      clearTimeout(retry);
+    });
   }
 })();

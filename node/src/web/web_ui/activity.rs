@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::markup::{Markup, format_bytes, html, message_to_html, render_small_print};
-use super::table::Column::{Minor, MinorText, Prose, Terminal, Text};
+use super::table::Column::{Minor, MinorText, Number, Prose, Terminal, Text};
 use super::table::Severity::{Bad, Good, Warning};
 use super::table::{Cell, Table};
 use super::{ActivityFilter, OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
@@ -92,7 +92,7 @@ pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
 
 fn request_row(snapshot: &SiteSnapshot<'_>, request: &ListedRequest<'_>, file: Cell) -> Vec<Cell> {
     let source = match request.outcome {
-        None => Cell::unknown_value(),
+        None | Some(Outcome::Own) => Cell::unknown_value(),
         Some(Outcome::PeerHit) => Cell::badge("other node", Good),
         Some(Outcome::Collapsed) => Cell::badge("shared download", Good),
         Some(Outcome::Stale) => Cell::badge("cache, stale", Warning),
@@ -148,7 +148,7 @@ pub(super) fn error_table(snapshot: &SiteSnapshot<'_>) -> Table {
     };
     let mut errors = snapshot.status.site_errors();
     errors.retain(|(node, failure)| snapshot.filter.matches(node, &failure.what, true));
-    let columns = [Text("Request"), Prose("Error"), Minor("Times"), Minor("Last"), Terminal("Node")];
+    let columns = [Text("Request"), Prose("Error"), Minor("Times"), Number("Last"), Terminal("Node")];
     Table::new("Recent errors", &columns, errors.iter().map(row))
 }
 

@@ -1,6 +1,8 @@
 //! Renders the searchable list of the site's clients. The pages show how much each client has downloaded, but never
 //! which files.
 
+use clap::ValueEnum;
+
 use super::Heading::{Plain, Unseen};
 use super::markup::{
     Markup, QueryString, format_bytes, format_count_with_noun, format_number, html, message_to_html_sentence,
@@ -17,7 +19,7 @@ use crate::telemetry::status::{
     BYPASS_ADVICE, BYPASS_REASONS, ClientActivity, ClientError, ClientQuery, ClientSortOrder, ClientStatistics,
     ClientWithLastNode, ClientsCommandOutput, RefusedClient, RequestsInMinute, Status,
 };
-use crate::telemetry::text::format_minutes_ago;
+use crate::telemetry::text::{format_minutes_ago, quote_for_shell};
 use crate::web::queries::client_query_string;
 
 pub(super) const CLIENT_LIST_URL_PATH: &str = "/-/machines";
@@ -69,7 +71,7 @@ pub(in crate::web) fn clients_page(
     let (list, requests, errors) = match (&found.clients[..], &found.activity) {
         ([only], Some(activity)) => (
             render_client_details(only, found, now),
-            render_client_requests(activity, &only.client.name, now),
+            render_client_requests(activity, &only.client.name, status.access_log_of(&only.node), now),
             client_error_table(activity, now).render(),
         ),
         _ => (render_client_list(status, query, page, found, now), Markup::default(), Markup::default()),
@@ -110,14 +112,16 @@ fn search_form(query: &ClientQuery, found: &ClientsCommandOutput) -> Markup {
         "<form action={} role=search class=filters><input name=search type=search value=\"{}\" \
          aria-label=\"Name or address\" placeholder=\"Name or address\" maxlength=253>\
          <select name=system aria-label=System><option value=\"\">All systems</option>{}</select>\
-         {}{}{}{}<button>Search</button></form>\n",
+         {}{}{}{}<input type=hidden name=sort value={}>{}<button>Search</button></form>\n",
         CLIENT_LIST_URL_PATH,
         query.search,
         systems.into_iter().map(option).collect::<Markup>(),
         checkbox("outdated", "Out of date", query.outdated),
         checkbox("silent", "Silent for a week", query.silent),
         checkbox("fixed-list", "Fixed list", query.fixed_list),
-        checkbox("bypassing", "Bypassing", query.bypassing)
+        checkbox("bypassing", "Bypassing", query.bypassing),
+        query.sort.to_possible_value().map(|order| order.get_name().to_owned()),
+        query.reverse.then(|| html!("<input type=hidden name=reverse value=on>")),
     )
 }
 
@@ -306,7 +310,9 @@ pub fn client_request_table(activity: &ClientActivity, now: Timestamp) -> Table 
     Table::new("Requests per minute", &columns, activity.requests.iter().map(row))
 }
 
-fn render_client_requests(activity: &ClientActivity, address: &str, now: Timestamp) -> Markup {
+fn render_client_requests(activity: &ClientActivity, address: &str, log: Option<&str>, now: Timestamp) -> Markup {
+    // A node of an earlier release does not report its path.
+    let log = quote_for_shell(log.unwrap_or("/var/lib/imirror/access.log"));
     client_request_table(activity, now).render()
         + render_small_print(html!(
             "{}For privacy, the web UI does not show which files a client requested. To see them, run this on the \
@@ -314,7 +320,7 @@ fn render_client_requests(activity: &ClientActivity, address: &str, now: Timesta
             activity.requests.is_empty().then_some("This client has made no request since the nodes were started. ")
         ))
         // The address has been parsed as an IP address, so it is safe in a shell command.
-        + render_copyable_command(&format!("sudo grep -wF {address} /var/lib/imirror/access.log"))
+        + render_copyable_command(&format!("sudo grep -wF {address} {log}"))
 }
 
 /// Returns the table of one client's recent errors.
@@ -324,7 +330,7 @@ pub fn client_error_table(activity: &ClientActivity, now: Timestamp) -> Table {
         let cause = Cell::text(&error.describe_cause());
         vec![server, cause, Cell::formatted_number(error.times), minutes_ago_cell(error.at, now)]
     };
-    let columns = [Text("Host"), Prose("Error"), Minor("Times"), Minor("Last")];
+    let columns = [Text("Host"), Prose("Error"), Minor("Times"), Number("Last")];
     Table::new("Errors of the client", &columns, activity.errors.iter().map(row))
 }
 

@@ -349,7 +349,7 @@ fn render_page_with_updates(
          <body><a class=skip href=#main>Skip to the content</a>\n\
          <header><p class=brand><img src=/-/assets/icon.svg alt=\"\" width=24 height=24>imirror</p>\
          <nav aria-label=Pages>{navigation}</nav>{live}</header>\n\
-         <main id=main tabindex=-1{main_class}><h1{heading_class}>{title}</h1>\n{content}</main>\n\
+         <main id=main tabindex=-1{main_class}><h1{heading_class}>{title}</h1>\n{lost}{content}</main>\n\
          <footer><p>Figures cover the whole site. Shown by {name} at {address}, imirror {version}, \
          up <span id=up>{up}</span>.</p>\
          <p>For scripts: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p></footer>\
@@ -357,6 +357,11 @@ fn render_page_with_updates(
         title = title,
         navigation = NAVIGATION_LINKS.into_iter().map(link).collect::<Markup>(),
         live = is_live.then(|| html!("<span id=live role=status></span>")),
+        lost = is_live.then(|| html!(
+            "<p id=lost class=banner hidden><strong>{} does not respond.</strong> The figures on this page are \
+             <span id=age></span> old.</p>",
+            status.node.name
+        )),
         main_class = is_overview.then_some(" class=overview"),
         heading_class = is_overview.then_some(" class=unseen"),
         content = content,
