@@ -55,6 +55,8 @@ pub(crate) enum PeerQuery {
     TestConnections,
     /// Requests the bytes that the peer has cached under each of these base URLs.
     RepositorySizes(Vec<String>),
+    /// Requests the peer's copy of the mirror list at this URL, which the sender cannot download.
+    MirrorList(String),
 }
 
 impl PeerQuery {
@@ -67,6 +69,7 @@ impl PeerQuery {
             Self::PublicAddress => "address".into(),
             Self::TestConnections => "test".into(),
             Self::RepositorySizes(bases) => format!("sizes {}", json(bases)?),
+            Self::MirrorList(url) => format!("mirror-list {url}"),
             Self::TransferRates(span) => span.name().into(),
             Self::TrafficTotals(totals) => format!("counted {}", json(totals)?),
             Self::RosterAndStatistics(message) => format!("records {}", json(message)?),
@@ -108,7 +111,7 @@ impl PeerQuery {
             // A workstation's settings would make a server refuse all clients.
             Self::SiteSettings => None,
             // These queries concern only servers.
-            Self::PublicAddress | Self::TestConnections => None,
+            Self::PublicAddress | Self::TestConnections | Self::MirrorList(_) => None,
         }
     }
 
@@ -128,6 +131,7 @@ impl PeerQuery {
             Some(("public-why", name)) => Some(Self::FileHistory(name.into(), Audience::Visitor)),
             Some(("list", query)) => json(query).ok().map(Self::MatchingFiles),
             Some(("sizes", bases)) => json(bases).ok().map(Self::RepositorySizes),
+            Some(("mirror-list", url)) => Some(Self::MirrorList(url.into())),
             Some(("use", keys)) => json(keys).ok().map(Self::FileHits),
             Some(("clients", after)) => json(after).ok().map(Self::Clients),
             Some(("client", client)) => client.parse().ok().map(Self::ClientActivity),
@@ -169,6 +173,16 @@ impl Site {
         let peers: Vec<NodeId> = members.iter().filter(|member| member.connected).map(|member| member.node).collect();
         let query_one = |peer| async move { Some((peer, self.query_peer(peer, query, timeout).await.ok()?)) };
         join_all(peers.into_iter().map(query_one)).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the connected servers, whose responses this node trusts. A workstation trusts no peer.
+    pub(crate) fn trusted_peers(&self) -> Vec<MemberStatus> {
+        if self.is_workstation(self.own_node_id()) {
+            return Vec::new();
+        }
+        let mut servers = self.status().members;
+        servers.retain(|member| member.connected && !member.is_workstation);
+        servers
     }
 }
 

@@ -149,6 +149,7 @@ impl Components {
             upstream.routes.clone(),
             upstream.host_health.clone(),
             upstream.client.clone(),
+            site.clone(),
             config.state_dir.join("metalinks"),
             clock.clone(),
         );

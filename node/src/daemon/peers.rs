@@ -158,6 +158,7 @@ impl Components {
                 json(())
             }
             PeerQuery::RepositorySizes(bases) => json(search.own_repository_sizes(bases).await.ok()?),
+            PeerQuery::MirrorList(url) => json(self.mirror_lists.copy_for_peer(&url)?),
             PeerQuery::TransferRates(span) => json(statistics.own_transfer_rates(span)),
             PeerQuery::TrafficTotals(totals) => json(statistics.respond_to_traffic_totals(totals)),
             PeerQuery::RosterAndStatistics(message) => json(statistics.respond_to_roster_exchange(message, is_visitor)),

@@ -4,12 +4,13 @@
 //! which it has last run, whichever node it used then. That is the copy that upstream has confirmed last.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use imirror_protocol::NodeId;
 use imirror_protocol::download::timeouts;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::concurrent_versions::find_download_to_join;
 use super::download::{PeerCandidate, PeerScope};
@@ -19,8 +20,8 @@ use super::purge::Purger;
 use super::start::DownloadStarter;
 use super::stored::StoredCopies;
 use super::{
-    ActiveDownloads, ChecksumMismatches, Destination, Download, DownloadParameters, FetchRequest, NodeHandles, Sources,
-    copy_into_cache,
+    ActiveDownloads, ChecksumMismatches, Destination, Download, DownloadParameters, FetchRequest, MetadataSource,
+    NewTopLevelMetadata, NodeHandles, Sources, copy_into_cache,
 };
 use crate::cluster::description::ObjectMetadata;
 use crate::cluster::site::Site;
@@ -33,6 +34,9 @@ use crate::repository::{ExpectedChecksum, KnownRepositories, ListedFile, Resolve
 use crate::rules::FetchPurpose;
 use crate::rules::copies::judge;
 use crate::store::{Blob, CacheEntry, NewObjectMetadata, ObjectId, Store, WritePurpose};
+
+/// A hook waits only two seconds for the site's copy, so a frozen peer must not take them all.
+const LATER_TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The largest signature that is copied from a peer, in bytes. Real ones have a few kilobytes at most.
 const SIGNATURE_BYTES_MAX: u64 = 1024 * 1024;
@@ -284,7 +288,11 @@ impl PeerFetcher {
     ) -> BoxFuture<'a, Option<Arc<Download>>> {
         async move {
             let cached = fetch.cached.as_ref()?;
-            let (holder, _) = self.find_later_version(fetch, cached.object, cached.revalidated_at()).await?;
+            if !fetch.is_for_build_tool {
+                return None;
+            }
+            let (holder, _) =
+                self.find_later_version(fetch, cached.object, cached.revalidated_at(), timeouts::DEADLINE).await?;
             let response = self.request_file_from_peer(fetch, &holder).await?;
             let started =
                 self.start_download_from_peer(fetch, &self.starter.sources_for(fetch), &holder, response).await;
@@ -292,6 +300,21 @@ impl PeerFetcher {
             started.or_else(|| find_download_to_join(&self.downloads, fetch))
         }
         .boxed()
+    }
+
+    /// Requests a later version of the top-level metadata than `fetch.cached`, if a peer has one.
+    pub(crate) async fn request_later_top_level(&self, fetch: &FetchRequest) -> Option<NewTopLevelMetadata> {
+        let cached = fetch.cached.as_ref()?;
+        if !fetch.plan.may_use_peers() || fetch.plan.needs_signature_check() {
+            return None;
+        }
+        let (holder, _) =
+            self.find_later_version(fetch, cached.object, cached.revalidated_at(), LATER_TOP_LEVEL_TIMEOUT).await?;
+        let response = timeout(timeouts::DEADLINE, self.request_file_from_peer(fetch, &holder)).await.ok()?;
+        let response = response.filter(|(_, offer)| !offer.must_verify_first && offer.object != Some(cached.object))?;
+        let download =
+            self.starter.peer_download_parameters(fetch, &self.starter.sources_for(fetch), &holder, response);
+        Some(NewTopLevelMetadata { download, from: MetadataSource::Peer(holder.peer), lease: Default::default() })
     }
 
     /// Requests the file from `candidate`. If another peer has a later version, that peer becomes the candidate.
@@ -319,7 +342,10 @@ impl PeerFetcher {
         fetch: &FetchRequest,
         offer: &AcceptedOffer,
     ) -> Option<(PeerCandidate, AcceptedOffer)> {
-        self.find_later_version(fetch, offer.object?, offer.confirmed_at).boxed().await
+        if !fetch.is_for_build_tool {
+            return None;
+        }
+        self.find_later_version(fetch, offer.object?, offer.confirmed_at, timeouts::DEADLINE).boxed().await
     }
 
     /// Returns the peer whose copy was confirmed last, if that was after `confirmed_at` and the copy is not `object`.
@@ -328,14 +354,15 @@ impl PeerFetcher {
         fetch: &FetchRequest,
         object: ObjectId,
         mut confirmed_at: Timestamp,
+        time_max: Duration,
     ) -> Option<(PeerCandidate, AcceptedOffer)> {
-        if !fetch.is_for_build_tool || !fetch.plan.trusts_peers() || !fetch.needed.expected.may_change() {
+        if !fetch.plan.trusts_peers() || !fetch.needed.expected.may_change() {
             return None;
         }
 
         let site = &self.site;
         let sources = self.starter.sources_for(fetch);
-        let deadline = Instant::now() + timeouts::DEADLINE;
+        let deadline = Instant::now() + time_max;
         let mut latest = None;
         let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
         while let Some(candidate) = search.next_peer().await {

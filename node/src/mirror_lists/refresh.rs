@@ -2,7 +2,7 @@
 //! hourly, and any other list when it is used.
 //!
 //! The lists are saved to disk, so that the node can start without a network. If a refresh fails, the previous list
-//! stays in use.
+//! stays in use, or a later one from another server.
 
 use std::collections::BTreeSet;
 use std::fs::DirEntry;
@@ -14,9 +14,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::cluster::queries::PeerQuery;
+use crate::cluster::site::Site;
 use crate::content::{Digest, Url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
@@ -50,11 +53,22 @@ const STARTUP_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_LIST_FETCH_TIMEOUT: Duration = Duration::from_secs(25);
 const FIRST_LIST_FETCH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
+const PEER_COPY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The prefixes of the two header lines in a saved mirror list, which hold the list's URL and the versions of
 /// `repomd.xml` that the metalink accepts. Each remaining line contains one mirror, as in the files that older imirror
 /// versions saved.
 const LIST_URL_LINE_PREFIX: &str = "#list ";
 const REPOMD_LINE_PREFIX: &str = "#root ";
+
+/// The response to [`PeerQuery::MirrorList`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct MirrorListCopy {
+    /// The list in the format of a saved file.
+    text: String,
+    /// The nodes' clocks may differ, so this is no timestamp.
+    age_ms: u64,
+}
 
 /// Keeps the mirrors of all repositories that have a mirror list up to date.
 pub struct MirrorListRefresher {
@@ -62,6 +76,7 @@ pub struct MirrorListRefresher {
     routes: Arc<Routes>,
     host_health: Arc<HostHealth>,
     upstreams: Arc<UpstreamClient>,
+    site: Site,
     /// The directory for saved mirror lists, with one file per list.
     dir: PathBuf,
     /// Signals the background task to refresh all mirror lists immediately.
@@ -77,6 +92,7 @@ impl MirrorListRefresher {
         routes: Arc<Routes>,
         host_health: Arc<HostHealth>,
         upstreams: Arc<UpstreamClient>,
+        site: Site,
         dir: PathBuf,
         clock: Clock,
     ) -> Arc<Self> {
@@ -85,6 +101,7 @@ impl MirrorListRefresher {
             routes,
             host_health,
             upstreams,
+            site,
             dir,
             refresh_trigger: watch::Sender::default(),
             requester: UnadmittedRequester::for_node(),
@@ -153,7 +170,12 @@ impl MirrorListRefresher {
     pub async fn repository_for_mirror_list(self: &Arc<Self>, list: &Url) -> Result<Arc<KnownRepository>, Fault> {
         let repo = self.repos.find_or_register_mirror_list(list, self.clock.now())?;
         if repo.mirrors().is_empty() {
-            self.refresh_with_timeout(&repo, FIRST_LIST_FETCH_RETRY_DELAY, FIRST_LIST_FETCH_TIMEOUT).await;
+            let started = tokio::time::Instant::now();
+            let is_unfinished = self.refresh_or_ask_peers(&repo, FIRST_LIST_FETCH_RETRY_DELAY).await;
+            if is_unfinished && repo.mirrors().is_empty() {
+                let timeout = FIRST_LIST_FETCH_TIMEOUT.saturating_sub(started.elapsed());
+                self.refresh_with_timeout(&repo, FIRST_LIST_FETCH_RETRY_DELAY, timeout).await;
+            }
         } else if repo.attempts.try_lock().is_ok_and(|attempts| is_refresh_due(*attempts, self.clock.now())) {
             // The known mirrors serve this request, so it does not wait.
             self.refresh_with_timeout(&repo, REFRESH_RETRY_DELAY_MIN, Duration::ZERO).await;
@@ -169,10 +191,47 @@ impl MirrorListRefresher {
 
     /// Like [`Self::refresh_if_stale`], but sooner if the list lacks the version of `repomd.xml` that a client has `stated`.
     pub async fn refresh_for_client(self: &Arc<Self>, repo: &Arc<KnownRepository>, stated: Option<&Digest>) {
-        if repo.mirror_list_url().is_some_and(|list| self.host_health.known_outage_error(list).is_none()) {
-            let refresh = self.refresh_with_timeout(repo, age_max(repo, stated), FIRST_LIST_FETCH_TIMEOUT);
-            self.requester.unless_silent_for(REPOMD_DIGESTS_REFRESH_TIMEOUT, refresh).await;
+        self.refresh_or_ask_peers(repo, age_max(repo, stated)).await;
+    }
+
+    /// Refreshes a list unless its server is known to be down. If that server fails, takes the latest copy of the other
+    /// servers. Returns whether the refresh was skipped or is still waiting.
+    async fn refresh_or_ask_peers(self: &Arc<Self>, repo: &Arc<KnownRepository>, min_interval: Duration) -> bool {
+        let Some(list) = repo.mirror_list_url() else { return false };
+        let mut outage = self.host_health.known_outage_error(list);
+        if outage.is_none() {
+            let refresh = self.refresh_with_timeout(repo, min_interval, FIRST_LIST_FETCH_TIMEOUT);
+            if self.requester.unless_silent_for(REPOMD_DIGESTS_REFRESH_TIMEOUT, refresh).await.is_none() {
+                let waited_ms = REPOMD_DIGESTS_REFRESH_TIMEOUT.as_secs() * 1000;
+                outage = Some(Fault::new(Cause::NoResponse { host: list.host().into(), waited_ms }));
+            }
         }
+        let is_unfinished = outage.is_some();
+        Box::pin(self.take_later_copy_from_peers(repo, outage)).await;
+        is_unfinished
+    }
+
+    /// Does nothing unless there is an `outage`, or the last refresh has met one. A peer's copy is not saved, because it
+    /// would pass for this node's own download after a restart.
+    async fn take_later_copy_from_peers(&self, repo: &KnownRepository, outage: Option<Fault>) {
+        let fault = outage.or_else(|| repo.mirror_list_error()).filter(Fault::is_upstream_unreachable);
+        let Some((list, fault)) = repo.mirror_list_url().zip(fault) else { return };
+        let query = PeerQuery::MirrorList(list.to_string());
+        let copies =
+            self.site.query_peers::<MirrorListCopy>(&self.site.trusted_peers(), &query, PEER_COPY_TIMEOUT).await;
+        if let Some((_, copy)) = copies.into_iter().min_by_key(|(_, copy)| copy.age_ms) {
+            let downloaded_at = self.clock.now().earlier_by(Duration::from_millis(copy.age_ms));
+            repo.set_mirror_list_unless_older(parse_saved_mirror_list(&copy.text).1, downloaded_at, Some(fault));
+        }
+    }
+
+    /// Returns this node's copy of the mirror list at `url`, without contacting upstream.
+    pub(crate) fn copy_for_peer(&self, url: &str) -> Option<MirrorListCopy> {
+        let url = Url::parse(url).ok()?;
+        let repos = self.repos.repositories_with_mirror_lists();
+        let (list, downloaded_at) = repos.iter().find(|it| it.mirror_list_url() == Some(&url))?.dated_mirror_list();
+        let age_ms = self.clock.now().0.saturating_sub(downloaded_at.0);
+        (!list.mirrors.is_empty()).then(|| MirrorListCopy { text: serialise_mirror_list(&url, &list), age_ms })
     }
 
     /// Returns why the repository's mirror list may be outdated: its last refresh has failed, or its server is down.
@@ -183,6 +242,7 @@ impl MirrorListRefresher {
     /// Refreshes a mirror list regardless of its age, for a caller that no client is waiting for.
     pub async fn refresh_now(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
         self.refresh_with_timeout(repo, Duration::ZERO, FIRST_LIST_FETCH_TIMEOUT).await;
+        self.take_later_copy_from_peers(repo, None).await;
     }
 
     async fn refresh_with_timeout(
@@ -214,7 +274,7 @@ impl MirrorListRefresher {
                 tracing::debug!(%url, mirrors = list.mirrors.len(), "downloaded the mirror list");
                 attempts.failures = 0;
                 self.save_mirror_list(url, &list).await;
-                repo.set_mirror_list(list);
+                repo.set_mirror_list_unless_older(list, self.clock.now(), None);
             }
             Err(fault) => {
                 tracing::warn!(%url, %fault, "cannot download the mirror list; keeping the previous list");
@@ -266,7 +326,7 @@ impl MirrorListRefresher {
             };
             let repo = configured.iter().find(matches_file_name).cloned();
             if let Some(repo) = repo.or_else(|| self.repos.find_or_register_mirror_list(&url?, at.min(now)).ok()) {
-                repo.set_mirror_list(list);
+                repo.set_mirror_list_unless_older(list, if at <= now { at } else { Timestamp::default() }, None);
                 // A time in the future comes from a clock that has since been corrected, so the list's age is unknown.
                 repo.attempts.lock().await.last = if at <= now { Some(at) } else { None };
             }

@@ -75,6 +75,8 @@ struct MirrorListState {
     error: Option<Fault>,
     /// The versions of `repomd.xml` that the metalink lists as valid.
     repomd: Option<Arc<RepomdVersions>>,
+    /// When this node or a peer downloaded the list.
+    downloaded_at: Timestamp,
 }
 
 impl KnownRepository {
@@ -141,11 +143,25 @@ impl KnownRepository {
 
     /// Replaces the mirrors with those in `list`. An empty list is ignored.
     pub fn set_mirror_list(&self, list: MirrorList) {
-        if !list.mirrors.is_empty() {
-            self.update_mirror_state(|mirrors| {
-                *mirrors = MirrorListState { bases: list.mirrors, error: None, repomd: list.repomd.map(Arc::new) };
-            });
-        }
+        self.set_mirror_list_unless_older(list, self.read_mirror_state(|mirrors| mirrors.downloaded_at), None);
+    }
+
+    /// Like [`Self::set_mirror_list`], but keeps a list that was downloaded later. `error` is the reason why `list` may
+    /// be outdated.
+    pub fn set_mirror_list_unless_older(&self, list: MirrorList, downloaded_at: Timestamp, error: Option<Fault>) {
+        self.update_mirror_state(|mirrors| {
+            if !list.mirrors.is_empty() && downloaded_at >= mirrors.downloaded_at {
+                let repomd = list.repomd.map(Arc::new);
+                *mirrors = MirrorListState { bases: list.mirrors, error, repomd, downloaded_at };
+            }
+        });
+    }
+
+    /// Returns the current mirror list, and when it was downloaded.
+    pub fn dated_mirror_list(&self) -> (MirrorList, Timestamp) {
+        self.read_mirror_state(|it| {
+            (MirrorList { mirrors: it.bases.clone(), repomd: it.repomd.as_deref().cloned() }, it.downloaded_at)
+        })
     }
 
     /// Records why the mirror list could not be fetched. The previous mirrors stay in use.

@@ -43,6 +43,10 @@ impl WithdrawalCheck {
         if is_named_by_metalink {
             return true;
         }
+        // A peer's copy that upstream has not confirmed for this fetch shows no withdrawal.
+        if matches!(from, MetadataSource::Peer(_)) && fetch.needed.directives.only_if_cached {
+            return false;
+        }
         let has_long_been_older = || !self.evaluator.should_ignore_older_version(fetch, cached);
         let Some(supplier) = fetch.supplier_of_cached_version() else { return has_long_been_older() };
         if !matches!(from, MetadataSource::Mirror(mirror) if mirror == supplier) {

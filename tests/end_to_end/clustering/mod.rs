@@ -11,6 +11,7 @@ mod lan;
 mod lan_site;
 mod multi_source;
 mod new_node;
+mod outages;
 mod site;
 mod slow_links;
 mod workstation_token;

@@ -33,6 +33,7 @@ impl RepositoryContent {
         candidates: Vec<ClientRequest>,
         since: Option<u64>,
     ) -> Option<ProxyResponse> {
+        join_all(candidates.iter().map(|request| self.catch_up_with_peers(request))).await;
         let dates = join_all(candidates.iter().map(|request| self.date_of_kept_metadata(request))).await;
         let mut candidates: Vec<_> = candidates.into_iter().zip(dates).collect();
         if let Some(since) = since {
@@ -50,6 +51,15 @@ impl RepositoryContent {
             }
         }
         None
+    }
+
+    /// Gets the site's latest copy if `request` is for top-level metadata. The other files must then match that copy.
+    async fn catch_up_with_peers(&self, request: &ClientRequest) {
+        if root::locate_top_level_metadata(&request.key).is_some() {
+            // A node without a copy first takes that of any peer.
+            self.date_of_kept_metadata(request).await;
+            Box::pin(self.snapshots.metadata.take_later_version_from_peers(&request.key)).await;
+        }
     }
 
     async fn serve_kept_copy(&self, request: &ClientRequest) -> Option<ProxyResponse> {

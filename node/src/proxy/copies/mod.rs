@@ -27,7 +27,7 @@ use crate::fetch::{
     facts_of_entry,
 };
 use crate::os::clock::Clock;
-use crate::repository::MetadataGenerations;
+use crate::repository::{MetadataGenerations, root};
 use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
 use crate::snapshots::{RepositorySnapshots, SignatureOutcome};
 use crate::store::Store;
@@ -309,7 +309,12 @@ impl CopyFinder {
                 } else {
                     tracing::debug!(url = %request.url, %fault, "served from the cache without upstream's confirmation");
                 }
-                (self.open_fallback_metadata(request).await.or(cached), Outcome::Stale)
+                // A peer's later version may have replaced the top-level metadata meanwhile.
+                let mut copy = self.open_fallback_metadata(request).await;
+                if copy.is_none() && root::locate_top_level_metadata(&request.key).is_some() {
+                    copy = self.open_usable_copy(request, needed).await.map(|(stored, _)| stored);
+                }
+                (copy.or(cached), Outcome::Stale)
             }
             FetchOutcome::AlreadyStored => {
                 let response = self.open_usable_copy(request, needed).await.and_then(|(stored, _)| {

@@ -87,6 +87,7 @@ impl TestNode {
             upstream.routes.clone(),
             upstream.host_health.clone(),
             upstream.client.clone(),
+            node.site.clone(),
             dir.path().join("lists"),
             clock.clone(),
         );

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use super::MetadataFetcher;
+use crate::content::Url;
 use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, SourceOutcome, find_listed_version};
-use crate::repository::ExpectedChecksum;
 use crate::repository::metalink::RepomdVersions;
+use crate::repository::{ExpectedChecksum, ListedFile};
 use crate::store::CacheEntry;
 use crate::telemetry::status::MirrorWeakness;
 
@@ -27,14 +28,26 @@ impl MetadataFetcher {
         if let Some((0, entry)) = &cached {
             return self.use_cached_repomd(&fetch, entry).await;
         }
+        if self.metalink_failure(&fetch.url).is_some()
+            && let Some(entry) = self.copy_repomd_from_peers(&fetch, &valid[..1]).await
+        {
+            return self.use_cached_repomd(&fetch, &entry).await;
+        }
         if newest.plan.may_use_peers() && self.site.is_available_from_peers(&newest.key) {
             return self.register_repomd(self.switch.fetch_file_or_switch_metadata(newest).await).await;
         }
 
         let found = match find_listed_version(&self.mirror_client, &newest, &valid).await {
             Ok(found) => found,
-            Err(fault) if fetch.cached.is_some() => return FetchOutcome::Stale(fault),
-            Err(fault) => return FetchOutcome::Failed(fault),
+            Err(fault) => {
+                let newer = &valid[..cached.map_or(valid.len(), |(rank, _)| rank)];
+                let from_peer = self.copy_repomd_from_peers(&fetch, newer).await;
+                if let Some(entry) = &from_peer {
+                    self.use_cached_repomd(&fetch, entry).await;
+                }
+                let has_copy = from_peer.is_some() || fetch.cached.is_some();
+                return if has_copy { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) };
+            }
         };
         if let Some((rank, entry)) = cached.filter(|(rank, _)| *rank <= found.rank) {
             if rank < found.rank {
@@ -48,6 +61,33 @@ impl MetadataFetcher {
             SourceOutcome::NewTopLevel(next) => self.switch.switch_to_new_metadata(&fetch, *next).await,
         };
         self.register_repomd(outcome).await
+    }
+
+    /// Caches the first of these `versions` that a peer has, without contacting upstream.
+    async fn copy_repomd_from_peers(
+        &self,
+        fetch: &FetchRequest,
+        versions: &[ExpectedChecksum],
+    ) -> Option<Arc<CacheEntry>> {
+        if !fetch.plan.may_use_peers() || fetch.plan.needs_signature_check() {
+            return None;
+        }
+        for checksum in versions {
+            let file = ListedFile { url: fetch.url.clone(), checksum: checksum.clone() };
+            if Box::pin(self.peers.open_file_within_site(&file)).await.is_some() {
+                return self.find_newest_cached(fetch, versions).await.map(|(_, entry)| entry);
+            }
+        }
+        None
+    }
+
+    fn metalink_failure(&self, url: &Url) -> Option<Fault> {
+        self.mirror_list_of(url).and_then(|(lists, repo)| lists.refresh_failure(&repo))
+    }
+
+    /// Returns `outcome`, which only the metalink has confirmed. An outdated metalink confirms nothing.
+    fn unless_metalink_is_outdated(&self, url: &Url, outcome: FetchOutcome) -> FetchOutcome {
+        self.metalink_failure(url).map_or(outcome, FetchOutcome::Stale)
     }
 
     /// Returns the first of the `valid` versions that is cached, and its place in that list.
@@ -69,9 +109,7 @@ impl MetadataFetcher {
     async fn use_cached_repomd(&self, fetch: &FetchRequest, entry: &Arc<CacheEntry>) -> FetchOutcome {
         let url = &fetch.url;
         if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
-            // An outdated metalink confirms nothing.
-            let failure = self.mirror_list_of(url).and_then(|(lists, repo)| lists.refresh_failure(&repo));
-            return failure.map_or(FetchOutcome::Revalidated, FetchOutcome::Stale);
+            return self.unless_metalink_is_outdated(url, FetchOutcome::Revalidated);
         }
         let Some(linked) = self.store.add_key_for_object(entry, url.key_hash(), url.clone()).await else {
             return FetchOutcome::Failed(Fault::internal(
@@ -79,7 +117,7 @@ impl MetadataFetcher {
             ));
         };
         self.copies.parse_metadata_if_new(url, &linked).await;
-        FetchOutcome::Replaced(linked)
+        self.unless_metalink_is_outdated(url, FetchOutcome::Replaced(linked))
     }
 
     /// Makes a version that was fetched by its digest findable by its URL too.

@@ -14,7 +14,7 @@ use crate::content::Url;
 use crate::family::classify_url;
 use crate::fetch::{
     FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, Fetcher, FilePrefetcher, MirrorClient, NodeHandles,
-    ResponseEvaluator, SharedOutcome, StoredCopies, UsableCopy,
+    PeerFetcher, ResponseEvaluator, SharedOutcome, StoredCopies, UsableCopy,
 };
 use crate::mirror_lists::MirrorListRefresher;
 use crate::repository::{KnownRepositories, KnownRepository, ListedFile, MetadataGenerations};
@@ -37,6 +37,7 @@ pub(crate) struct MetadataFetcher {
     mirror_client: Arc<MirrorClient>,
     evaluator: Arc<ResponseEvaluator>,
     fetcher: Arc<Fetcher>,
+    peers: Arc<PeerFetcher>,
     file_prefetcher: Arc<FilePrefetcher>,
     switch: Arc<MetadataSwitch>,
     /// Without a refresher, the mirror lists in `repos` are used as they are.
@@ -53,7 +54,8 @@ impl MetadataFetcher {
     ) -> Arc<Self> {
         let NodeHandles { store, site, repos, generations, upstream, .. } = node.clone();
         let UpstreamComponents { host_health, .. } = upstream;
-        let FetchComponents { planner, copies, mirror_client, evaluator, fetcher, file_prefetcher, .. } = fetch.clone();
+        let FetchComponents { planner, copies, mirror_client, evaluator, fetcher, peers, file_prefetcher, .. } =
+            fetch.clone();
         Arc::new(Self {
             store,
             site,
@@ -65,6 +67,7 @@ impl MetadataFetcher {
             mirror_client,
             evaluator,
             fetcher,
+            peers,
             file_prefetcher,
             switch,
             mirror_lists,
@@ -83,9 +86,34 @@ impl MetadataFetcher {
         async move {
             let result = self.fetcher.share_fetch(&fetch, work).await;
             self.record_confirmation(&fetch, &result.outcome);
+            if matches!(result.outcome, FetchOutcome::Stale(_)) && fetch.conditions.is_top_level {
+                self.take_later_version_from_peers(&fetch.url).boxed().await;
+            }
             result
         }
         .boxed()
+    }
+
+    /// Replaces the cached `top_level` metadata with the copy that upstream has last sent or confirmed to any server.
+    /// This does not contact upstream, and the copy does not count as confirmed now.
+    pub(crate) async fn take_later_version_from_peers(&self, top_level: &Url) {
+        // A metalink chooses the version itself.
+        let has_metalink =
+            self.repos.find_by_repomd_url(top_level).is_some_and(|it| it.repomd_versions_from_metalink().is_some());
+        if self.site.has_no_peers() || has_metalink {
+            return;
+        }
+        let (key, expected) = self.planner.cache_url_and_expected_content(top_level, None);
+        let Some(cached) = self.copies.find_cached_entry(&key, &expected).await else { return };
+        if !self.generations.has_top_level_metadata(&key) {
+            self.copies.parse_metadata_if_new(&key, &cached).await;
+        }
+        let needed = self.planner.requirement_for(&key, expected, RequestDirectives::ONLY_IF_CACHED);
+        let fetch = self.planner.new_fetch_for(self.repos.resolve(top_level), needed, FetchPurpose::Node);
+        let fetch = FetchRequest { cached: Some(cached), ..fetch };
+        if let Some(next) = self.peers.request_later_top_level(&fetch).await {
+            self.switch.switch_to_new_metadata(&fetch, next).await;
+        }
     }
 
     /// Fetches a file without joining a concurrent fetch of the same key.
