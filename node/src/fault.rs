@@ -66,6 +66,8 @@ pub enum Cause {
     WrongDigest { host: Arc<str>, expected: Arc<str>, got: Arc<str> },
     /// The request targets an address, port or scheme that this node is not allowed to contact.
     DestinationForbidden { detail: Arc<str> },
+    /// An administrator has declared the site offline until this local time.
+    Offline { until: Arc<str> },
     /// The parent proxy refused the request or failed.
     Parent { proxy: Arc<str>, detail: Arc<str> },
     /// A repository's mirror list could not be fetched. `list` is its URL or the configuration section that defines it.
@@ -120,6 +122,7 @@ impl Fault {
             | TooSlow { .. }
             | NoMirrors { .. }
             | Login { .. }
+            | Offline { .. }
             | Parent { .. } => (ErrorSource::Upstream, RetryPolicy::OtherSource),
             Stalled { .. } | Truncated { .. } => (ErrorSource::Upstream, RetryPolicy::SameSource),
             Malformed { .. } | Status { .. } | Changed { .. } | WrongDigest { .. } | RedirectLoop { .. } => {
@@ -200,6 +203,7 @@ impl Fault {
             | Parent { .. }
             | NoMirrors { .. }
             | Limit { .. }
+            | Offline { .. }
             | Malformed { .. } => true,
             Status { status, .. } => *status >= 500 || *status == 429,
             DestinationForbidden { .. } => self.no_peer_reason.is_some(),
@@ -213,9 +217,12 @@ impl Fault {
         use Cause::*;
         use http::StatusCode as S;
         match &self.cause {
-            NameNotFound { .. } | NoConnection { .. } | NoResponse { .. } | Stalled { .. } | TooSlow { .. } => {
-                S::GATEWAY_TIMEOUT
-            }
+            NameNotFound { .. }
+            | NoConnection { .. }
+            | NoResponse { .. }
+            | Stalled { .. }
+            | TooSlow { .. }
+            | Offline { .. } => S::GATEWAY_TIMEOUT,
             // A 508 (Loop Detected) from upstream means that the proxy loop lies beyond this node. Respond with 502
             // instead, which makes the client try another route if it has one.
             Status { status: 508, .. } => S::BAD_GATEWAY,
@@ -248,6 +255,7 @@ impl Fault {
             NameNotFound { .. } => "Name not resolved",
             Refused { .. } => "Connection refused",
             NoConnection { .. } => "No connection",
+            Offline { .. } => "Site offline",
             Tls { .. } => "TLS failed",
             NoResponse { .. } | Stalled { .. } => "No response in time",
             Parent { .. } => "Parent proxy failed",
@@ -274,6 +282,7 @@ impl Fault {
             Changed { .. } => "changed",
             WrongDigest { .. } => "wrong-digest",
             DestinationForbidden { .. } => "destination-forbidden",
+            Offline { .. } => "offline",
             Parent { .. } => "parent-proxy",
             NoMirrors { .. } => "no-mirrors",
             Login { .. } => "login",
@@ -322,6 +331,9 @@ impl fmt::Display for Cause {
                 )
             }
             DestinationForbidden { detail } => write!(f, "not permitted: {detail}"),
+            Offline { until } => {
+                write!(f, "the site is declared offline until {until}; `sudo imirror offline --end` ends that")
+            }
             Parent { proxy, detail } => write!(f, "the parent proxy {proxy} failed: {detail}"),
             NoMirrors { list, detail } => write!(f, "cannot get the mirror list for {list}: {detail}"),
             RedirectLoop { host } => write!(f, "{host} redirects in a loop"),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use super::{client_config, help, install, login, prefetch, readers, site, squid};
+use super::{client_config, help, install, login, offline, prefetch, readers, site, squid};
 use crate::family::PackageManagerInfo;
 use crate::telemetry::status::ClientQuery;
 
@@ -17,7 +17,7 @@ Exit codes:
   1  failure
   2  invalid usage or configuration
   3  no node is running
-  4  problems were found (doctor, verify, purge, drain, prefetch, clients, client-config --undo)
+  4  problems were found (doctor, verify, purge, drain, prefetch, offline, clients, client-config --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml
@@ -265,6 +265,12 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: prefetch::PrefetchCommand,
     },
+    /// Declare the site offline while its uplink is down.
+    ///
+    /// The servers then contact no mirror, and clients get the cached copies at once, with a warning. The state ends by
+    /// itself, after a day by default. Exits with 4 if a server does not confirm the change.
+    #[command(after_help = "Examples:\n  sudo imirror offline --for 8h\n  sudo imirror offline --end")]
+    Offline(offline::OfflineArgs),
     /// Show or check the configuration.
     ///
     /// Without a subcommand, prints the effective value of every key and the file, variable or flag that set it.

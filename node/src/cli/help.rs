@@ -12,7 +12,7 @@ const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
         "Set up nodes and clients",
         &["demo", "run", "install", "uninstall", "site", "join", "login", "config", "client-config", "client"],
     ),
-    ("Manage the cache", &["lookup", "purge", "verify", "prefetch", "drain"]),
+    ("Manage the cache", &["lookup", "purge", "verify", "prefetch", "offline", "drain"]),
     ("Integrate with Squid and apt", &["squid-config", "squid-rewrite", "squid-store-id", "apt-proxy-detect"]),
     ("Generate documentation and completions", &["man", "completions"]),
 ];

@@ -13,6 +13,7 @@ mod http_client;
 mod install;
 mod log;
 mod login;
+mod offline;
 mod prefetch;
 mod progress;
 mod prompt;
@@ -240,6 +241,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 _ => 4,
             }));
         }
+        Command::Offline(arguments) => return offline::run(&arguments, &load()?.config.socket),
         Command::Prefetch { command: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
         Command::Config { command: None | Some(ConfigCommand::Show), output } => {
             let loaded = load_config_to_show(&settings)?;

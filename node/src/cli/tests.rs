@@ -50,6 +50,7 @@ Manage the cache:
   purge             Remove a URL from the cache on all nodes
   verify            Check the cache and remove damaged files
   prefetch          Download packages before clients request them
+  offline           Declare the site offline while its uplink is down
   drain             Copy files to other nodes before stopping this one
 
 Integrate with Squid and apt:
@@ -86,7 +87,8 @@ Exit codes:
   1  failure
   2  invalid usage or configuration
   3  no node is running
-  4  problems were found (doctor, verify, purge, drain, prefetch, clients, client-config --undo)
+  4  problems were found (doctor, verify, purge, drain, prefetch, offline, clients, client-config
+  --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml

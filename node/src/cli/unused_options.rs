@@ -50,6 +50,7 @@ impl UsedOptions {
             | Command::Purge { .. }
             | Command::Verify(_)
             | Command::Drain { .. }
+            | Command::Offline(_)
             | Command::Prefetch { .. } => (SELECT_NODE, Some(&["state_dir"])),
             Command::Demo { node: false }
             | Command::Config { command: Some(ConfigCommand::Example), .. }

@@ -5,6 +5,7 @@
 //! reason. There is no fallback transport, because it would need its own connection management.
 
 mod client_tls;
+pub(crate) mod declarations;
 pub mod description;
 pub mod discovery;
 pub mod endpoint;

@@ -9,6 +9,7 @@ use imirror_protocol::{MemberStatus, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::declarations::Declarations;
 use super::roster::RosterUpdate;
 pub(crate) use super::site::reports::PEER_REPORT_BYTES_MAX;
 use super::site::{ShortKey, Site};
@@ -57,6 +58,8 @@ pub(crate) enum PeerQuery {
     RepositorySizes(Vec<String>),
     /// Requests the peer's copy of the mirror list at this URL, which the sender cannot download.
     MirrorList(String),
+    /// Sends the site's declarations. The peer responds with its own, once it has applied and saved them.
+    Declarations(Declarations),
 }
 
 impl PeerQuery {
@@ -70,6 +73,7 @@ impl PeerQuery {
             Self::TestConnections => "test".into(),
             Self::RepositorySizes(bases) => format!("sizes {}", json(bases)?),
             Self::MirrorList(url) => format!("mirror-list {url}"),
+            Self::Declarations(all) => format!("declarations {}", json(all)?),
             Self::TransferRates(span) => span.name().into(),
             Self::TrafficTotals(totals) => format!("counted {}", json(totals)?),
             Self::RosterAndStatistics(message) => format!("records {}", json(message)?),
@@ -111,7 +115,7 @@ impl PeerQuery {
             // A workstation's settings would make a server refuse all clients.
             Self::SiteSettings => None,
             // These queries concern only servers.
-            Self::PublicAddress | Self::TestConnections | Self::MirrorList(_) => None,
+            Self::PublicAddress | Self::TestConnections | Self::MirrorList(_) | Self::Declarations(_) => None,
         }
     }
 
@@ -132,6 +136,7 @@ impl PeerQuery {
             Some(("list", query)) => json(query).ok().map(Self::MatchingFiles),
             Some(("sizes", bases)) => json(bases).ok().map(Self::RepositorySizes),
             Some(("mirror-list", url)) => Some(Self::MirrorList(url.into())),
+            Some(("declarations", all)) => json(all).ok().map(Self::Declarations),
             Some(("use", keys)) => json(keys).ok().map(Self::FileHits),
             Some(("clients", after)) => json(after).ok().map(Self::Clients),
             Some(("client", client)) => client.parse().ok().map(Self::ClientActivity),

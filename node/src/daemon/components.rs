@@ -16,6 +16,7 @@ use super::connection_tests::ConnectionTests;
 use super::drain::DrainState;
 use super::role::RoleSettings;
 use super::service;
+use crate::cluster::declarations::Declarations;
 use crate::cluster::discovery::{DiscoveryOptions, addresses_to_advertise};
 use crate::cluster::identity::{self, Identity};
 use crate::cluster::site::{NodeSettings, Site};
@@ -79,6 +80,8 @@ pub(super) struct Components {
     client_tls: tokio_rustls::TlsAcceptor,
     pub(super) site: Site,
     pub(super) drain: DrainState,
+    /// The lock also serialises the writes of the saved copy.
+    pub(super) declarations: tokio::sync::Mutex<Declarations>,
     pub(super) statistics: SiteStatistics,
     pub(super) connection_tests: ConnectionTests,
     pub(super) host_names: ClientHostNames,
@@ -230,6 +233,7 @@ impl Components {
             site_keys,
             site,
             drain: DrainState::default(),
+            declarations: Default::default(),
             statistics,
             connection_tests: ConnectionTests::default(),
             host_names: ClientHostNames::with_system_resolver(),

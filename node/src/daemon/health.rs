@@ -108,6 +108,10 @@ impl Components {
             format!("{hop}: {}{}{}", cause_and_details(&fault), Health::DETOUR, self.site.node_display_name(server))
         }));
         unreachable.extend(alarms.iter().map(|(server, why)| format!("{server}: {why}")));
+        // The administrator knows of the outage, and no probe would notice its end.
+        if self.declared_outage().is_some() {
+            unreachable.clear();
+        }
         if let Some(address) = &self.config.central_proxy.address
             && let Some(fault) = &*self.connection_tests.central_proxy_fault.lock()
         {

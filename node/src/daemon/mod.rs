@@ -4,6 +4,7 @@
 mod components;
 mod connection_tests;
 mod control;
+mod declarations;
 mod drain;
 mod health;
 mod operations;
@@ -112,6 +113,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         listen.set_ip(config.listen.ip());
     }
     let components = Components::assemble(loaded, listen, file_limit).await?;
+    components.restore_declarations().await;
     let socket = control::bind_control_socket(&components.config.socket)?;
     // A machine that restarts often would never reach the periodic clean-up.
     components.purger.drop_unused_repositories().await;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
@@ -110,6 +111,7 @@ impl NodeQueries for Components {
             weak_mirrors: self.upstream.host_health.weak_mirrors(),
             settings: self.settings_status(),
             address_tests: self.connection_tests.addresses.lock().clone(),
+            offline: self.declared_outage(),
             details_hidden: false,
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
@@ -275,6 +277,10 @@ impl OperatorCommands for Components {
             unanswered.extend(summary.unanswered.into_iter().chain(self.statistics.names_of_down_nodes()));
             Ok(PurgeSummary { unanswered: unanswered.into_iter().collect(), ..summary })
         })
+    }
+
+    fn declare_offline(&self, period: Duration) -> BoxFuture<'_, Result<status::DeclarationResult, Fault>> {
+        Box::pin(self.declare(move |all| all.offline = all.offline.replacement(self.clock.now(), period)))
     }
 
     fn start_cache_verification(&self) -> CacheVerificationProgress {

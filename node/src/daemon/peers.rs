@@ -159,6 +159,7 @@ impl Components {
             }
             PeerQuery::RepositorySizes(bases) => json(search.own_repository_sizes(bases).await.ok()?),
             PeerQuery::MirrorList(url) => json(self.mirror_lists.copy_for_peer(&url)?),
+            PeerQuery::Declarations(theirs) => json(self.update_declarations(|own| own.merge(&theirs)).await.ok()?),
             PeerQuery::TransferRates(span) => json(statistics.own_transfer_rates(span)),
             PeerQuery::TrafficTotals(totals) => json(statistics.respond_to_traffic_totals(totals)),
             PeerQuery::RosterAndStatistics(message) => json(statistics.respond_to_roster_exchange(message, is_visitor)),

@@ -79,13 +79,18 @@ impl Components {
 impl RestrictionWatcher {
     async fn query_servers(&mut self) {
         let site = &self.components.site;
-        let mut servers = site.status().members;
-        servers.retain(|member| member.connected && !member.is_workstation);
+        let mut servers = site.trusted_peers();
         self.queried_at.retain(|node, at| at.elapsed() < SETTINGS_TTL && servers.iter().any(|it| it.node == *node));
         servers.retain(|server| !self.queried_at.contains_key(&server.node));
 
-        let responses: Vec<(NodeId, SiteSettings)> =
-            site.query_peers(&servers, &PeerQuery::SiteSettings, QUERY_TIMEOUT).await;
+        if servers.is_empty() {
+            return;
+        }
+        // A server that was down needs the declarations at the same moments as the restrictions.
+        let (responses, _) = tokio::join!(
+            site.query_peers::<SiteSettings>(&servers, &PeerQuery::SiteSettings, QUERY_TIMEOUT),
+            self.components.exchange_declarations(&servers, QUERY_TIMEOUT)
+        );
         let mut missing = self.missing.clone();
         for (node, settings) in responses {
             self.queried_at.insert(node, Instant::now());

@@ -22,6 +22,7 @@ pub const STATE_FILE_NAMES: &[&str] = &[
     "control.sock",
     "control.sock.public",
     "countme",
+    "declarations",
     "history",
     STATE_MARKER_NAME,
     "known-nodes",

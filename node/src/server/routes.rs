@@ -373,7 +373,13 @@ impl ClientService {
                 let uses_parent_proxy = url.is_ok_and(|url| self.routes.uses_parent_proxy(&url));
                 compare_addresses(target.query, lookup, ends, uses_parent_proxy).await
             }
-            Endpoint::LiveUrlCheck => return Ok(respond_to_live_url_check(may_use_login)),
+            Endpoint::LiveUrlCheck => {
+                let mut response = respond_to_live_url_check(may_use_login);
+                if self.host_health.end_of_declared_outage().is_some() {
+                    response.headers.insert("imirror-offline", HeaderValue::from_static("1"));
+                }
+                return Ok(response);
+            }
             // Older hooks try their mirror first after a 502. After a 404, they would take an old copy for current.
             Endpoint::Freshness => text_response(StatusCode::BAD_GATEWAY, "text/plain", "stale\n"),
             Endpoint::RunReport => {

@@ -87,7 +87,7 @@ const OUTCOME_COUNT: usize = Outcome::ALL.len();
 const CONTENT_KIND_COUNT: usize = RequestedContentKind::ALL.len();
 
 /// All values of `Fault::cause_label`. They are listed here so that each one is exported as zero from startup.
-const FAULT_LABELS: [&str; 26] = [
+const FAULT_LABELS: [&str; 27] = [
     "bad-request",
     "changed",
     "corrupt",
@@ -104,6 +104,7 @@ const FAULT_LABELS: [&str; 26] = [
     "no-answer",
     "no-connection",
     "no-mirrors",
+    "offline",
     "parent-proxy",
     "redirect-loop",
     "refused",

@@ -92,9 +92,35 @@ pub struct Status {
     /// This node's latest attempts to connect to the other servers as a client would.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub address_tests: Vec<AddressTest>,
+    /// Set while an administrator has declared the site offline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offline: Option<DeclaredOutage>,
     /// Whether this is the status for a visitor, in which the lists of clients, repositories, files and errors are empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub details_hidden: bool,
+}
+
+/// A period in which the nodes contact no mirror.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclaredOutage {
+    #[serde(with = "rfc3339")]
+    pub until: Timestamp,
+}
+
+impl DeclaredOutage {
+    pub const EFFECT: &str = "Clients get only cached files, and may miss updates";
+
+    pub fn describe(self) -> String {
+        format!("the site is declared offline until {}", self.until.format_local_to_minute())
+    }
+}
+
+/// The result of a command that applies to all servers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclarationResult {
+    pub offline: Option<DeclaredOutage>,
+    /// The servers that are down, have not responded, or run a release without this command.
+    pub unconfirmed: Vec<String>,
 }
 
 /// The number of concurrent downloads that an upstream server or the parent proxy accepts from this node.
@@ -221,6 +247,7 @@ impl Status {
             weak_mirrors: vec![],
             settings: SettingsStatus::default(),
             address_tests: vec![],
+            offline: None,
             details_hidden: false,
         }
     }

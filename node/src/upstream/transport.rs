@@ -149,6 +149,7 @@ impl HttpTransport {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
         check_not_forwarding_private_file(&url).map_err(Fault::forbidden)?;
+        self.host_health.check_site_is_online()?;
         let parent = self.routes.parent_proxy_for(url.host());
         let forwarding_parent = if url.is_https() { None } else { parent };
         let reach = self.routes.access_rules().reach_of_request(&access, &method, &url, body.is_some());
@@ -510,6 +511,7 @@ impl HttpTransport {
         let host = &*access.host;
         let port = access.port;
         self.routes.check_proxy_login(access, host)?;
+        self.host_health.check_site_is_online()?;
         let requester = &UnadmittedRequester::for_node().admitted_as(admitted.clone());
         let is_late = &Notify::new();
         let server = TunnelServer { host, port, reach: self.routes.access_rules().reach_of_tunnel(host) };

@@ -2,6 +2,7 @@
 //! subcommands use. `endpoint.rs` decides who can use each endpoint.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -16,6 +17,7 @@ use super::queries::{form_parameter, parse_client_query, parse_file_list_query, 
 use super::response::{html_response, json_or_error_response, json_response, text_response};
 use super::viewer::{Viewer, Visibility};
 use super::web_ui::{self, ActivityFilter, AutoUpdatingPage, SiteSnapshot};
+use crate::cluster::declarations::DECLARATION_PERIOD_MAX;
 use crate::fault::Fault;
 use crate::telemetry::history::ChartTimeSpan;
 use crate::telemetry::status::{Audience, FileListing, Health, SiteMembers, Status, WhyCommandResult};
@@ -207,6 +209,9 @@ async fn run_operator_command(
             let (url, prefix) = query.strip_prefix("prefix=").map_or((query, false), |rest| (rest, true));
             json_or_error_response(commands.purge(percent_decode(url), prefix).await)
         }
+        (Endpoint::Offline, _) => {
+            json_or_error_response(async { commands.declare_offline(parse_period(query)?).await }.await)
+        }
         (Endpoint::Verify, &Method::POST) => json_response(&commands.start_cache_verification()),
         (Endpoint::Verify, _) => progress_response(commands.verify_progress(), "No verification has been started.\n"),
         (Endpoint::Prefetch, &Method::POST) => json_response(&commands.trigger_prefetch()),
@@ -218,6 +223,14 @@ async fn run_operator_command(
         (Endpoint::Drain, _) => progress_response(commands.drain_progress(), "The node is not being drained.\n"),
         _ => Refusal::NotFound.into_response(),
     }
+}
+
+fn parse_period(query: &str) -> Result<Duration, Fault> {
+    let period = form_parameter(query, "seconds").and_then(|text| text.parse().ok()).map(Duration::from_secs);
+    let seconds_max = DECLARATION_PERIOD_MAX.as_secs();
+    period
+        .filter(|period| *period <= DECLARATION_PERIOD_MAX)
+        .ok_or_else(|| Fault::bad_request(format!("`seconds` must be a number from 0 to {seconds_max}")))
 }
 
 /// Returns the progress of a command as JSON, or a 404 response with `message` if the command has not been started.
@@ -423,6 +436,10 @@ pub(crate) mod tests {
             let forgotten = url.len() as u64 + u64::from(prefix);
             Box::pin(async move { Ok(PurgeSummary { forgotten, here: 1, nodes: 2, unanswered: vec!["lab3".into()] }) })
         }
+        fn declare_offline(&self, _: Duration) -> BoxFuture<'_, Result<DeclarationResult, Fault>> {
+            self.changes.fetch_add(1, Ordering::Relaxed);
+            Box::pin(std::future::ready(Ok(DeclarationResult::default())))
+        }
         fn start_cache_verification(&self) -> CacheVerificationProgress {
             self.changes.fetch_add(1, Ordering::Relaxed);
             CacheVerificationProgress { objects: 3, ..CacheVerificationProgress::default() }
@@ -493,6 +510,7 @@ pub(crate) mod tests {
         for (method, path) in [
             ("POST", "/-/api/purge?x"),
             ("POST", "/-/api/remove-node?self"),
+            ("POST", "/-/api/offline?seconds=60"),
             ("POST", "/-/api/verify"),
             ("GET", "/-/api/verify"),
             ("POST", "/-/api/prefetch"),

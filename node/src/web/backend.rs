@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
@@ -13,8 +14,8 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
-    Audience, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health,
-    ImportProgress, LoggedRequest, PrefetchPackageStatus, PurgeSummary, RemovedClient, RemovedNode, Status,
+    Audience, CacheVerificationProgress, ClientActivity, DeclarationResult, DrainProgress, FileListQuery, FileListing,
+    Health, ImportProgress, LoggedRequest, PrefetchPackageStatus, PurgeSummary, RemovedClient, RemovedNode, Status,
     UplinkCheck, UrlLookupResult, WhyCommandResult,
 };
 
@@ -74,6 +75,8 @@ pub trait OperatorCommands: Send + Sync {
     fn remove_client(&self, name: String) -> BoxFuture<'_, Result<RemovedClient, Fault>>;
     /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
+    /// Declares the site offline for `period`. A period of zero ends that state.
+    fn declare_offline(&self, period: Duration) -> BoxFuture<'_, Result<DeclarationResult, Fault>>;
     /// Starts verifying all cached objects, unless a verification is already running. Returns the progress.
     fn start_cache_verification(&self) -> CacheVerificationProgress;
     /// Returns the progress of `imirror verify`, which checks all cached files, or `None` if no such check was started.

@@ -75,6 +75,7 @@ endpoints! {
     RemoveNode      "/-/api/remove-node", Unlisted("POST"),                   Operator, Own;
     RemoveClient    "/-/api/remove-client", Unlisted("POST"),                 Operator, Own;
     Purge           "/-/api/purge",       Unlisted("POST"),                   Operator, Own;
+    Offline         "/-/api/offline",     Unlisted("POST"),                   Operator, Own;
     Verify          "/-/api/verify",      Unlisted("GET, HEAD, POST"),        Operator, Own;
     Prefetch        "/-/api/prefetch",    Unlisted("GET, HEAD, POST"),        Operator, Own;
     Import          "/-/api/import",      Unlisted("GET, HEAD, POST"),        Operator, Own;

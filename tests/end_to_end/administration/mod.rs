@@ -9,6 +9,7 @@ mod foreign_pages;
 mod internal_servers;
 mod logins;
 mod monitoring;
+mod offline;
 mod operations;
 mod own_work;
 mod site_views;

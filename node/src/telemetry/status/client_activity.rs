@@ -139,6 +139,7 @@ impl ClientError {
         let description = match label {
             "status" => "the host responded with an error",
             "stalled" | "too-slow" | "truncated" => "the download was interrupted",
+            "offline" => "the site was declared offline",
             "wrong-digest" => "checksum mismatch",
             "no-mirrors" => "the mirror list is unavailable",
             "destination-forbidden" => "the node is not allowed to connect to this address or port",

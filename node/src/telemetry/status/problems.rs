@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 
 use super::address_tests::port_of;
 use super::outages::{self, INTERNAL_HOST_ADVICE, REFUSED_HOST_HINT, is_refused_by_proxy};
-use super::{BYPASS_REASONS, DownNode, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
+use super::{BYPASS_REASONS, DeclaredOutage, DownNode, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::{format_minutes_ago, quote_for_shell, shorten_for_display};
 
@@ -33,6 +33,8 @@ pub enum ProblemKind {
     /// A node's service will not start at boot.
     Disabled,
     Restart,
+    /// An administrator has declared the site offline, which is intended and therefore no alarm.
+    Offline,
     Mismatch,
     Settings,
     /// Clients report an unintended bypass. That is only their claim, so it raises no alarm.
@@ -65,6 +67,7 @@ impl ProblemKind {
             Self::Rules => "rules",
             Self::Disabled => "disabled",
             Self::Restart => "restart",
+            Self::Offline => "offline",
             Self::Mismatch => "mismatch",
             Self::Mirror => "mirror",
             Self::Settings => "settings",
@@ -193,6 +196,12 @@ impl Status {
         problems.extend(self.missing_logins());
         problems.extend(self.bypass_problems(now));
         problems.extend(outages);
+        problems.extend(self.offline.map(|outage| {
+            const END: &str = "Run `sudo imirror offline --end` when the uplink works again";
+            Problem::new(ProblemKind::Offline, &self.node.name, outage.describe(), END)
+                .with_effect(DeclaredOutage::EFFECT)
+                .with_hint(END)
+        }));
         problems.sort_by_key(|problem| problem.kind);
         problems
     }

@@ -24,6 +24,7 @@ impl Status {
             history: self.history,
             settings: self.settings.for_visitors(),
             address_tests: self.address_tests,
+            offline: self.offline,
             details_hidden: true,
             ..Self::default()
         }

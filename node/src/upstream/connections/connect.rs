@@ -93,6 +93,7 @@ impl Connector {
         reach: InternalReach,
         deadline: ConnectDeadline,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
+        self.host_health.check_site_is_online()?;
         if !self.routes.has_uplink() {
             self.routes.check_host_allowed(host, port)?;
             let detail = "this node has no uplink (`[upstream] uplink = false`), and no other server has taken over";

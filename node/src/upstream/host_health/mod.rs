@@ -26,6 +26,7 @@ use super::connections::parent::EXCEPTION_ADVICE;
 use super::headers::{self, detach_headers_from_read_buffer};
 use super::request::{UpstreamResponse, host_and_port};
 use super::routes::{PARENT_PROXY_KEY_PREFIX, Routes};
+use crate::cluster::declarations::Declaration;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
@@ -52,6 +53,7 @@ pub struct HostHealth {
     failing_servers: FailingServers,
     public_servers: PublicServers,
     stale_period: StalePeriod,
+    declared_outage: parking_lot::Mutex<Declaration>,
     /// Only a member of a site pauses repositories.
     repository_pauses: Option<RepositoryPauses>,
     /// Announces each outage once, at its start.
@@ -89,6 +91,7 @@ impl HostHealth {
             failing_servers: FailingServers::default(),
             public_servers: PublicServers::default(),
             stale_period: StalePeriod::default(),
+            declared_outage: Default::default(),
             repository_pauses,
             down_hosts,
             clock,
@@ -199,12 +202,30 @@ impl HostHealth {
             && self.records.has_server_responded_after(outage.since, |other| self.public_servers.contains(other))
     }
 
-    /// Returns the recorded fault if the URL's host is unreachable, or if the URL recently got a 429 or 503 whose
+    pub(crate) fn set_declared_outage(&self, declaration: Declaration) {
+        *self.declared_outage.lock() = declaration;
+    }
+
+    /// Returns until when an administrator has declared the site offline.
+    pub fn end_of_declared_outage(&self) -> Option<Timestamp> {
+        self.declared_outage.lock().end_if_in_force(self.clock.now())
+    }
+
+    /// Fails while the site is declared offline.
+    pub(super) fn check_site_is_online(&self) -> Result<(), Fault> {
+        match self.end_of_declared_outage() {
+            Some(until) => Err(Fault::new(Cause::Offline { until: until.format_local_to_minute().into() })),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the recorded fault if the site is offline or the URL's host is unreachable, or if the URL recently got a 429 or 503 whose
     /// `Retry-After` has not passed, or if its repository is paused.
     pub fn known_outage_error(&self, url: &Url) -> Option<Fault> {
         let records = &self.records;
-        records
-            .unexpired_fault(&(HealthRecordScope::Url, url.to_string()))
+        self.check_site_is_online()
+            .err()
+            .or_else(|| records.unexpired_fault(&(HealthRecordScope::Url, url.to_string())))
             .or_else(|| self.repository_pauses.as_ref()?.error_if_paused(url))
             .or_else(|| self.health_record_keys_for(url).find_map(|host| records.fault_if_host_down(&host)))
     }

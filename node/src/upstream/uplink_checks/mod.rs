@@ -144,6 +144,9 @@ impl UplinkChecks {
     /// Returns whether the uplink is down, after `requester` has requested `failed` in vain. `known` lists the other
     /// repositories that the node has.
     pub async fn uplink_state(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> UplinkState {
+        if self.host_health.end_of_declared_outage().is_some() {
+            return UplinkState::Down;
+        }
         let probes = self.probe_known_servers(failed, known, requester).shared();
         tokio::select! {
             true = self.is_parent_proxy_down(failed) => UplinkState::Down,
@@ -299,6 +302,11 @@ impl UplinkChecks {
     /// Tests the parent proxy, and requests the headers of one of `urls` in the same way as a download. `imirror doctor`
     /// and `imirror install` show the result.
     pub async fn check_uplink(&self, config: &config::Upstream, urls: &[Url]) -> UplinkCheck {
+        if self.host_health.end_of_declared_outage().is_some() {
+            let proxy =
+                if config.proxy.is_some() { ParentProxyCheck::NotUsed } else { ParentProxyCheck::NotConfigured };
+            return UplinkCheck { proxy, download: None };
+        }
         let mut allowed: Vec<Url> = urls.iter().filter(|url| self.admit_check_of(url).is_ok()).cloned().collect();
         // Only a few servers are tested, and a list can begin with more dead or blocked mirrors than that.
         allowed.sort_by_cached_key(|url| !self.host_health.has_responded(&host_and_port(url)));

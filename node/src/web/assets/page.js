@@ -215,6 +215,9 @@
         reloadSections();
       }
       byId("up").textContent = event.up;
+      if (shown.get("offline") !== event.offline) byId("offline").innerHTML = event.offline;
+      shown.set("offline", event.offline);
+      byId("offline").hidden = event.offline === "";
       updatedAt = Date.now();
       clearTimeout(ageTimer);
       byId("lost").hidden = true;

@@ -26,7 +26,7 @@ use serde::Serialize;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
-use crate::telemetry::status::{Health, LoggedRequest, Status};
+use crate::telemetry::status::{DeclaredOutage, Health, LoggedRequest, Status};
 use crate::telemetry::text::format_rough_duration;
 pub use activity::{download_table, problem_and_error_table};
 pub use activity_filter::ActivityFilter;
@@ -311,6 +311,7 @@ struct LiveUpdateEvent<'a> {
     /// The current HTML of each section, by element ID.
     sections: BTreeMap<&'static str, Markup>,
     up: String,
+    offline: Markup,
     /// The latest data points of `/-/api/history?span=hour`, for scripts.
     recent: &'a TrafficRateSeries,
 }
@@ -319,7 +320,19 @@ struct LiveUpdateEvent<'a> {
 pub fn render_live_update_json(snapshot: &SiteSnapshot<'_>, recent: &TrafficRateSeries) -> String {
     let sections = OVERVIEW_PAGE.sections.iter().map(|section| (section.id, section.body(snapshot))).collect();
     let up = format_rough_duration(snapshot.now.since(snapshot.status.node.started));
-    serde_json::to_string(&LiveUpdateEvent { sections, up, recent }).unwrap_or_default()
+    let offline = render_offline_banner(snapshot.status);
+    serde_json::to_string(&LiveUpdateEvent { sections, up, offline, recent }).unwrap_or_default()
+}
+
+fn render_offline_banner(status: &Status) -> Markup {
+    let render = |outage: DeclaredOutage| {
+        html!(
+            "<p class=banner><strong>{}.</strong> {}. To end this, run <code>sudo imirror offline --end</code> on a node.</p>",
+            markup::capitalise(&outage.describe()),
+            DeclaredOutage::EFFECT
+        )
+    };
+    status.offline.map(render).unwrap_or_default()
 }
 
 /// Renders a complete HTML page, with the page header and footer around `content`. `path` selects the navigation link
@@ -349,7 +362,7 @@ fn render_page_with_updates(
          <body><a class=skip href=#main>Skip to the content</a>\n\
          <header><p class=brand><img src=/-/assets/icon.svg alt=\"\" width=24 height=24>imirror</p>\
          <nav aria-label=Pages>{navigation}</nav>{live}</header>\n\
-         <main id=main tabindex=-1{main_class}><h1{heading_class}>{title}</h1>\n{lost}{content}</main>\n\
+         <main id=main tabindex=-1{main_class}><h1{heading_class}>{title}</h1>\n{lost}<div id=offline{offline_hidden}>{offline}</div>{content}</main>\n\
          <footer><p>Figures cover the whole site. Shown by {name} at {address}, imirror {version}, \
          up <span id=up>{up}</span>.</p>\
          <p>For scripts: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p></footer>\
@@ -362,6 +375,8 @@ fn render_page_with_updates(
              <span id=age></span> old.</p>",
             status.node.name
         )),
+        offline_hidden = status.offline.is_none().then_some(" hidden"),
+        offline = render_offline_banner(status),
         main_class = is_overview.then_some(" class=overview"),
         heading_class = is_overview.then_some(" class=unseen"),
         content = content,

@@ -23,10 +23,13 @@ pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
         (1, all) => format!("1 of {all} nodes is running."),
         (running, all) => format!("{running} of {all} nodes are running."),
     };
-    let problems = snapshot.status.problems(snapshot.health, snapshot.now);
+    let mut problems = snapshot.status.problems(snapshot.health, snapshot.now);
+    // Every page has a banner for this.
+    problems.retain(|problem| problem.kind != ProblemKind::Offline);
     let (alarms, notes): (Vec<_>, Vec<_>) = problems.into_iter().partition(|problem| problem.kind.is_alarm());
     let (class, icon, verdict) = if alarms.is_empty() {
-        ("healthy", html!("<circle cx=12 cy=12 r=10></circle><path d=\"M7.5 12.5l3 3 6-7\"></path>"), "Healthy")
+        let verdict = if snapshot.status.offline.is_some() { "Serving from the cache" } else { "Healthy" };
+        ("healthy", html!("<circle cx=12 cy=12 r=10></circle><path d=\"M7.5 12.5l3 3 6-7\"></path>"), verdict)
     } else {
         ("attention", html!("<path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path>"), "Needs attention")
     };

@@ -1,0 +1,82 @@
+//! What administrators have declared for the whole site, for a limited time. Servers exchange their copies, and the later
+//! declaration about a subject wins, so all of them agree whatever the order of the exchanges.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::os::clock::Timestamp;
+
+pub(crate) const DECLARATION_PERIOD_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+
+/// A declaration that has ended is kept, because it overrides the earlier one of a server that was down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Declaration {
+    pub(crate) made_at: Timestamp,
+    pub(crate) until: Timestamp,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Declarations {
+    pub(crate) offline: Declaration,
+}
+
+impl Declaration {
+    /// Returns a declaration that overrides this one, even if this one comes from a server whose clock is ahead.
+    pub(crate) fn replacement(self, now: Timestamp, period: Duration) -> Self {
+        // Without a period, the declaration must also have ended on a server whose clock is behind.
+        let until = if period.is_zero() { Timestamp::default() } else { now + period };
+        Self { made_at: now.max(self.made_at + Duration::from_millis(1)), until }
+    }
+
+    /// Returns the end, unless it has passed. An end that only a wrong clock explains does not count either.
+    pub(crate) fn end_if_in_force(self, now: Timestamp) -> Option<Timestamp> {
+        (now < self.until && self.until.since(now) <= 2 * DECLARATION_PERIOD_MAX).then_some(self.until)
+    }
+}
+
+impl Declarations {
+    pub(crate) fn merge(&mut self, other: &Self) {
+        self.offline = self.offline.max(other.offline);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// Each step is a command at one of three servers, whose clocks differ by an hour.
+        #[test]
+        fn last_command_wins_at_all_servers_whatever_their_clocks(
+            steps in prop::collection::vec((0..3_usize, 0..3_u64), 1..20),
+        ) {
+            let mut servers = [(); 3].map(|()| Declarations::default());
+            for (server, days) in steps {
+                let now = Timestamp(1_800_000_000_000 + server as u64 * 3_600_000);
+                let earlier = servers.clone();
+                servers[server].offline = servers[server].offline.replacement(now, Duration::from_secs(days * 86_400));
+                let latest = servers[server].clone();
+                for (index, other) in servers.iter_mut().enumerate() {
+                    other.merge(&latest);
+                    other.merge(&earlier[server]);
+                    let now = Timestamp(1_800_000_000_000 + index as u64 * 3_600_000);
+                    prop_assert_eq!(&*other, &latest);
+                    prop_assert_eq!(other.offline.end_if_in_force(now).is_some(), days > 0);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn declaration_ends_on_time_and_an_absurd_end_does_not_count() {
+        let now = Timestamp(1_800_000_000_000);
+        let declared = Declaration::default().replacement(now, DECLARATION_PERIOD_MAX);
+        assert_eq!(declared.end_if_in_force(now), Some(declared.until));
+        assert_eq!(declared.end_if_in_force(declared.until), None);
+        assert_eq!(Declaration { until: Timestamp(u64::MAX), ..declared }.end_if_in_force(now), None);
+    }
+}
