@@ -2,7 +2,7 @@
 # --- Metadata without a checksum, which is mainly the Release file. It comes from the node only if the mirror has just
 # confirmed it, then from the mirror itself, and last as the node's old copy. shared/mirrors.sh describes the URLs.
 
-# The node's response for `node_has_logins`.
+# The node's response for `node_has_logins` and `is_site_offline`.
 my $login_response;
 
 # The connection to the node for `request_early`, or 0 if it has failed.
@@ -27,6 +27,11 @@ sub is_top_level_metadata {
 sub node_has_logins {
   return 0 if $lacks_logins;
   return announces_logins($login_response //= query_node('/-/live/', qr/\A\S+ 200.*\r\n\r\n/s));
+}
+
+# Returns whether an administrator has declared the site offline.
+sub is_site_offline {
+  return scalar(($login_response //= query_node('/-/live/', qr/\A\S+ 200.*\r\n\r\n/s)) =~ /^Imirror-Offline: 1/im);
 }
 
 sub announces_logins {

@@ -183,6 +183,13 @@ sub handle_node_failure {
 sub fall_back {
   my ($node_url, $request, $response, $why) = @_;
   my ($uri, $reason) = (field($request, 'URI'), field($response, 'FailReason'));
+  my $is_metadata = field($request, 'Index-File') || $uri =~ m{/Release[.]gpg\z};
+  if ($is_metadata && is_site_offline()) {
+    # Neither error is transient, so an old copy follows at once.
+    return reply($response) if $reason eq 'HttpError404';
+    return reply("400 URI Failure\nURI: $uri\nMessage: imirror: The site is declared offline.\n");
+  }
+
   my $hides_error = is_hidden_error($uri, $node_url, $response);
   return reply($response) if !can_reach_upstream($uri) && !$hides_error;
 

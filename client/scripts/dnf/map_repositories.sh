@@ -170,7 +170,9 @@ map_with_login() {
 translate_mirrors() { # MIRROR…
   limit_old_copies
   entries='' live_count=0
-  for_each_entry add_entry "$@" && entries="${entries# } $last_mirror"
+  for_each_entry add_entry "$@" || return
+  entries="${entries# } $last_mirror"
+  if is_site_offline; then entries="$kept_url $entries"; fi
 }
 
 # Appends to $entries. Sets $live_count, $last_mirror, $kept_url.

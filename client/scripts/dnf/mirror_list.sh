@@ -41,7 +41,7 @@ map_list_within() { # CONNECT_SECONDS SECONDS
   # A final dot protects the newlines at the end of the list, which dnf saves in its cache.
   url_of_file "$list_on_node" ''
   lists=$(print_response "$2" "$file_url" | {
-    text=$(exec_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 -w . "$list") ||
+    text=$(! is_site_offline && exec_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 -w . "$list") ||
       text=$([ -n "$saved_list" ] && cat "$saved_list" && echo .) || text=''
     print_node_mirrors && printf '|%s' "$text"
   })
@@ -114,7 +114,11 @@ use_only_node() {
   earlier_mirrors=$(print_mirrors "$(sed '/^# imirror$/{N;d;}' "$list_copy_path" 2>/dev/null)" | sed 4q)
   [ -z "$list_entry" ] || earlier_mirrors=''
   split_lines "$earlier_mirrors$newline$upstream_urls" find_working_entry $REPOMD
-  if [ "$working_kind$list_entry" = kept ]; then entries=$working_url; else use_list_entry || return; fi
+  # Unlike the list's own URL on the node, a `live` entry never serves an old copy.
+  case $working_kind:$list_entry in
+    kept: | "kept:http://$node/-/live/"*) entries=$working_url ;;
+    *) use_list_entry || return ;;
+  esac
   if [ "$working_kind" != live ]; then
     url_of_file "${entries%% *}" $REPOMD
     request $NODE_TIMEOUT "$file_url" && is_recent_enough "$answer" || return

@@ -221,6 +221,7 @@ add_server() { # KIND URL
       set -- "$1" "http://${node%:*}:${zeros%% *}${node##*:}/${2#*//*/}"
       ;;
   esac
+  if [ "$1" = kept ] && is_site_offline; then server_lines="Server = $2$newline$server_lines"; fi
   server_lines="${server_lines}Server = $2$newline"
 }
 

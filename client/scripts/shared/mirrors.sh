@@ -47,6 +47,18 @@ for_each_entry() { # COMMAND MIRROR…
   return 0
 }
 
+offline_node=''
+# Succeeds if an administrator has declared the site offline. The old copy then comes before the mirrors.
+# Reads $node. Sets $offline_node, which caches the result.
+is_site_offline() {
+  [ -n "$node" ] || return
+  if [ "${offline_node#?}" != "$node" ]; then
+    offline_node=-$node
+    case $(print_response 2 "http://$node/-/live/" </dev/null) in *[Ii]mirror-[Oo]ffline:*) offline_node=+$node ;; esac
+  fi
+  [ "$offline_node" = "+$node" ]
+}
+
 # Looks up the hosts of the first cacheable mirrors. The node must not learn the names of the others.
 # Reads $is_signed. Sets the variables of `look_up_hosts`.
 look_up_mirrors() { # MIRROR…
@@ -196,6 +208,7 @@ name_run_in() { # early|live URL
 # Reads $metadata_path, $run_id, the variables of `run_curl`, and the proxy variables in the environment.
 mirror_serves() { # MIRROR
   case $1 in http://* | https://*) ;; *) return 0 ;; esac
+  ! is_site_offline || return
   url_of_file "$1" "$metadata_path"
   set -- "$user_agent imirror-run/$run_id" "$file_url"
   if command -v curl >/dev/null; then
