@@ -62,8 +62,6 @@ pub use released::is_released;
 pub use single_version::belongs_to_one_version;
 use url_path::UrlPath;
 
-use crate::os::clock::Timestamp;
-
 macro_rules! families {
     ($($(#[$about:meta])* $family:ident => $rules:path,)+) => {
         /// A group of package managers that share a repository format.
@@ -282,10 +280,6 @@ pub trait MetadataFormat: Debug + Sync {
 
     /// Returns whether a directory name on a mirror looks like a distribution release, such as `41` or `noble`.
     fn is_release_dir_name(&self, dir: &str) -> bool;
-
-    /// Guesses which distribution releases currently exist under the mirror directory `dir`, newest first. This is
-    /// needed for servers that have no directory listings.
-    fn guess_current_releases(&self, dir: &str, now: Timestamp) -> Vec<String>;
 
     /// Returns whether a machine with the CPU architecture `machine` would download the package index at `path`.
     fn is_index_used_by_arch(&self, machine: &str, path: &str) -> bool;

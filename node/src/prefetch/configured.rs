@@ -60,11 +60,13 @@ impl Prefetcher {
     /// Probes for repositories at the configured base URL. If there are none, the URL may be the root of a mirror, so
     /// the standard subdirectories are probed too.
     async fn discover_repository(&self, name: &str) {
+        let top_dirs = self.list_remote_dirs(name, "").await;
         let families = || Family::ALL.iter().filter_map(|family| family.metadata_format());
         let mut is_repository = false;
         for family in families() {
-            for candidate_paths in family.usual_metadata_paths() {
-                is_repository |= self.load_first_existing_metadata(name, family, candidate_paths).await;
+            for paths in family.usual_metadata_paths() {
+                let paths = paths_worth_probing(paths, top_dirs.as_deref());
+                is_repository |= self.load_first_existing_metadata(name, family, &paths).await;
             }
         }
         for treeinfo_path in [".treeinfo", "treeinfo"] {
@@ -76,8 +78,8 @@ impl Prefetcher {
             return;
         }
         for family in families() {
-            for candidate_paths in family.usual_mirror_layouts() {
-                self.load_first_existing_metadata(name, family, candidate_paths).await;
+            for paths in family.usual_mirror_layouts() {
+                self.load_first_existing_metadata(name, family, &paths_worth_probing(paths, top_dirs.as_deref())).await;
             }
         }
     }
@@ -108,12 +110,9 @@ impl Prefetcher {
         false
     }
 
-    /// Returns the releases under `dir`, newest first. The release names are guessed if the mirror has no directory
-    /// listing.
+    /// Returns the releases in the listing of `dir`, newest first.
     async fn find_distribution_releases(&self, name: &str, family: &dyn MetadataFormat, dir: &str) -> Vec<String> {
-        let Some(mut dirs) = self.list_remote_dirs(name, dir).await else {
-            return family.guess_current_releases(dir, self.0.clock.now());
-        };
+        let mut dirs = self.list_remote_dirs(name, dir).await.unwrap_or_default();
         dirs.retain(|dir| family.is_release_dir_name(dir));
         dirs.sort_by(|a, b| family.compare_versions(b, a));
         dirs.truncate(RELEASES_PROBED_MAX);
@@ -171,6 +170,19 @@ impl Prefetcher {
     }
 }
 
+/// Selects those alternative `paths` that the listing of the base directory, `top_dirs`, does not rule out. Without a
+/// listing, only the most usual directory is tried, because many requests for missing files look like a scan.
+fn paths_worth_probing<'p>(paths: &[&'p str], top_dirs: Option<&[String]>) -> Vec<&'p str> {
+    let top_dir_of = |path: &'p str| path.split_once('/').map(|(dir, _)| dir);
+    let is_likely = |path: &&'p str| match (top_dir_of(path), top_dirs) {
+        (None, _) => true,
+        (Some("*"), Some(dirs)) => dirs.iter().any(|dir| dir.starts_with(|c: char| c.is_ascii_digit())),
+        (Some(top), Some(dirs)) => dirs.iter().any(|dir| dir == top),
+        (top, None) => !path.contains('*') && top == paths.first().copied().and_then(top_dir_of),
+    };
+    paths.iter().copied().filter(is_likely).collect()
+}
+
 /// Extracts the subdirectory names from the links in an HTML directory listing.
 fn parse_dir_listing(page: &str) -> Vec<String> {
     let target = |rest: &str| {
@@ -199,7 +211,6 @@ fn select_initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arc
 mod tests {
     use super::*;
     use crate::content::{Algorithm, Digest};
-    use crate::os::clock::Timestamp;
     use crate::repository::ExpectedChecksum;
 
     #[test]
@@ -210,11 +221,13 @@ mod tests {
     }
 
     #[test]
-    fn releases_are_guessed_from_the_date_without_a_listing() {
-        let rpm = Family::Rpm.metadata_format().unwrap();
-        let at = |seconds: u64| rpm.guess_current_releases("linux/releases/", Timestamp(seconds * 1000));
-        assert_eq!(at(1_798_000_000), ["45", "44", "43", "42", "41"]);
-        assert_eq!(at(0)[0], "42", "the clock is set to 1970");
+    fn only_listed_directories_or_the_most_usual_one_are_probed() {
+        let paths =
+            ["dists/stable/InRelease", "dists/stable/Release", "debian/dists/stable/InRelease", "dists/*/InRelease"];
+        assert_eq!(paths_worth_probing(&paths, None), paths[..2]);
+        assert_eq!(paths_worth_probing(&paths, Some(&["debian".into()])), [paths[2]]);
+        assert_eq!(paths_worth_probing(&["*/BaseOS/repomd.xml"], Some(&["9".into()])).len(), 1);
+        assert!(paths_worth_probing(&["*/BaseOS/repomd.xml"], None).is_empty());
     }
 
     #[test]

@@ -251,25 +251,32 @@ fn publish_repository_of_each_family(origin: &Origin) -> [(String, Vec<u8>); 4] 
 
 #[test]
 fn prefetcher_finds_repositories_of_every_format_given_only_the_mirror_root() {
-    for has_directory_listing in [false, true] {
-        let origin = Origin::start();
-        let packages = publish_repository_of_each_family(&origin);
-        if has_directory_listing {
-            let page = "<html><a href=\"../\">..</a><a href=\"9/\">9/</a><a href=\"44/\">44/</a><a href=\"test/\">test/</a></html>";
-            origin.put("/fedora/linux/releases/", Page::new(page.into()));
-        }
-        let listed = "prepopulate = [\"im-*\"]";
-        let settings = format!("{PREFETCHER_CONFIG}{listed}\n[repos.mirror]\nupstreams = [\"{}\"]\n", origin.url(""));
-        let node = Node::start(&[origin.address()], &settings);
-        wait_for_prefetcher(&node, 4);
-        if has_directory_listing {
-            assert!(origin.requests("/fedora/linux/releases/43/Everything/x86_64/os/repodata/repomd.xml").is_empty());
-        }
-        origin.set_down(true);
-        for (path, body) in packages {
-            assert!(node.get(&origin.url(&path)).body == body, "{path}");
-        }
+    let origin = Origin::start();
+    let packages = publish_repository_of_each_family(&origin);
+    let listing =
+        |dirs: &[&str]| Page::new(dirs.iter().map(|it| format!("<a href=\"{it}/\">")).collect::<String>().into());
+    origin.put("/", listing(&["alpine", "archlinux", "debian", "fedora"]));
+    origin.put("/fedora/linux/releases/", listing(&["..", "9", "44", "test"]));
+    let listed = "prepopulate = [\"im-*\"]";
+    let settings = format!("{PREFETCHER_CONFIG}{listed}\n[repos.mirror]\nupstreams = [\"{}\"]\n", origin.url(""));
+    let node = Node::start(&[origin.address()], &settings);
+    wait_for_prefetcher(&node, 4);
+    assert!(origin.requests("/fedora/linux/releases/43/Everything/x86_64/os/repodata/repomd.xml").is_empty());
+    origin.set_down(true);
+    for (path, body) in packages {
+        assert!(node.get(&origin.url(&path)).body == body, "{path}");
     }
+}
+
+#[test]
+fn search_for_a_named_repository_without_listings_sends_few_requests() {
+    let origin = Origin::start();
+    publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);
+    let settings = format!("[prefetch]\nprepopulate = [\"vlc\"]\n[repos.d]\nupstreams = [\"{}\"]\n", origin.url("/d"));
+    let node = Node::start(&[origin.address()], &settings);
+    assert_eq!(run_prefetch_command(&node, &["run"]).0, 0);
+    let paths = Vec::from_iter(origin.all_requests().into_iter().map(|request| request.path));
+    assert!(paths.len() <= 20, "{paths:?}");
 }
 
 #[test]

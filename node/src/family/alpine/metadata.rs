@@ -8,7 +8,6 @@ use super::{AlpineRules, apkindex, version};
 use crate::family::listing::{MetadataListing, RepositoryDirs, find_release_number};
 use crate::family::relation::{Dependency, Requirement, VersionOperator, parse_unspaced_relation};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
-use crate::os::clock::Timestamp;
 
 impl MetadataFormat for AlpineRules {
     fn on_disk_format_byte(&self) -> u8 {
@@ -87,10 +86,6 @@ impl MetadataFormat for AlpineRules {
 
     fn is_release_dir_name(&self, _: &str) -> bool {
         false
-    }
-
-    fn guess_current_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
-        Vec::new()
     }
 
     fn is_index_used_by_arch(&self, _: &str, _: &str) -> bool {

@@ -7,7 +7,6 @@ use super::{ArchRules, database, version};
 use crate::family::listing::{MetadataListing, RepositoryDirs, find_release_number};
 use crate::family::relation::{Dependency, Requirement, VersionOperator, parse_unspaced_relation};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
-use crate::os::clock::Timestamp;
 
 impl MetadataFormat for ArchRules {
     fn on_disk_format_byte(&self) -> u8 {
@@ -84,10 +83,6 @@ impl MetadataFormat for ArchRules {
 
     fn is_release_dir_name(&self, _: &str) -> bool {
         false
-    }
-
-    fn guess_current_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
-        Vec::new()
     }
 
     fn is_index_used_by_arch(&self, _: &str, _: &str) -> bool {

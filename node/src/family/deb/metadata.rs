@@ -7,7 +7,6 @@ use super::{DebRules, packages, relation, release, version};
 use crate::family::listing::{MetadataListing, RepositoryDirs, find_release_number, name_before_hyphen};
 use crate::family::relation::{Dependency, Requirement, VersionOperator};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
-use crate::os::clock::Timestamp;
 
 impl MetadataFormat for DebRules {
     fn on_disk_format_byte(&self) -> u8 {
@@ -114,10 +113,6 @@ impl MetadataFormat for DebRules {
     fn is_release_dir_name(&self, dir: &str) -> bool {
         dir.bytes().all(|b| b.is_ascii_lowercase())
             && !matches!(dir, "devel" | "experimental" | "sid" | "testing" | "unstable")
-    }
-
-    fn guess_current_releases(&self, _: &str, _: Timestamp) -> Vec<String> {
-        Vec::new()
     }
 
     fn is_index_used_by_arch(&self, machine: &str, path: &str) -> bool {

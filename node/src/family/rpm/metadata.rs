@@ -7,7 +7,6 @@ use super::{RpmRules, primary, relation, repomd, version};
 use crate::family::listing::{MetadataListing, RepositoryDirs, find_release_number};
 use crate::family::relation::{Dependency, Requirement, VersionOperator};
 use crate::family::{MetadataFormat, Package, SignatureLocation};
-use crate::os::clock::Timestamp;
 
 impl MetadataFormat for RpmRules {
     fn on_disk_format_byte(&self) -> u8 {
@@ -115,21 +114,6 @@ impl MetadataFormat for RpmRules {
 
     fn is_release_dir_name(&self, dir: &str) -> bool {
         dir.starts_with(|c: char| c.is_ascii_digit())
-    }
-
-    /// Estimates the current Fedora release numbers from the date. Fedora has a new release every April and October.
-    fn guess_current_releases(&self, dir: &str, now: Timestamp) -> Vec<String> {
-        const RELEASES_IN_USE: u64 = 5;
-        const HALF_A_YEAR: u64 = 365 * 24 * 3600 / 2;
-        // Fedora 42 was released on 15 April 2025.
-        let reference_release = 42;
-        let reference_time = 1_744_675_200;
-        let newest = reference_release + now.unix_seconds().saturating_sub(reference_time) / HALF_A_YEAR;
-        if dir.ends_with("releases/") || dir.ends_with("updates/") {
-            (0..RELEASES_IN_USE).map(|age| (newest - age).to_string()).collect()
-        } else {
-            Vec::new()
-        }
     }
 
     fn is_index_used_by_arch(&self, _: &str, _: &str) -> bool {
