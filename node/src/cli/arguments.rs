@@ -258,9 +258,10 @@ pub(super) enum Command {
     },
     /// Download packages before clients request them.
     ///
-    /// The prefetcher downloads new versions of the packages that clients use, their dependencies, and the packages
-    /// listed in `[prefetch] prepopulate`. It runs automatically only if `[prefetch] enabled` is true.
-    #[command(after_help = "Example:\n  imirror prefetch run")]
+    /// `prefetch run PACKAGE` prepares the whole site for an outage, and needs no setting. If `[prefetch] enabled` is
+    /// true, the prefetcher also downloads new versions of the packages that clients use, their dependencies, and the
+    /// packages listed in `[prefetch] prepopulate`.
+    #[command(after_help = "Example:\n  sudo imirror prefetch run vlc gimp")]
     Prefetch {
         #[command(subcommand)]
         command: prefetch::PrefetchCommand,

@@ -15,6 +15,7 @@ mod log;
 mod login;
 mod offline;
 mod prefetch;
+mod prepare;
 mod progress;
 mod prompt;
 mod readers;
@@ -163,7 +164,11 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let health: Health = request_node_api(&socket, "GET", Endpoint::HealthReport.path())?;
             let is_service = socket.parent() == Path::new(control::SERVICE_CONTROL_SOCKET).parent();
             let now = Clock::system().now();
-            let with_problems = status::StatusOutput { status: &status, problems: status.problems(&health, now) };
+            let with_problems = status::StatusOutput {
+                status: &status,
+                problems: status.problems(&health, now),
+                readiness: status.readiness(),
+            };
             print_text_or_json(&with_problems, output, |_| {
                 let counts = readers::count_cached_files(&socket, &status);
                 status::format_status(&status, &health, &counts, is_service, now, terminal_width())

@@ -11,7 +11,7 @@ use clap::Subcommand;
 
 use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
-use super::{OutputFormat, control, print_text_or_json, request_node_api};
+use super::{OutputFormat, control, offline, prepare, print_text_or_json, request_node_api};
 use crate::prefetch::PackageDirectory;
 use crate::telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
 use crate::telemetry::text::replace_control_characters;
@@ -19,12 +19,24 @@ use crate::web::endpoint::Endpoint;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PrefetchCommand {
-    /// Check for new versions and download them now.
+    /// Download packages now, for example to prepare for an outage.
     ///
-    /// Runs the prefetcher once and shows its progress, even if it is disabled or the time is outside `[prefetch]
+    /// With names, every server gets these packages with their dependencies and metadata, protects them from eviction,
+    /// and follows their new versions. Exits with 4 unless every server can then serve them offline.
+    ///
+    /// Without names, runs this node's prefetcher once, even if it is disabled or the time is outside `[prefetch]
     /// window`.
-    #[command(after_help = "Example:\n  imirror prefetch run")]
-    Run(OutputFormat),
+    #[command(after_help = "Examples:\n  sudo imirror prefetch run vlc gimp --for 14d\n  imirror prefetch run")]
+    Run {
+        /// A package name, or a pattern with `*`.
+        #[arg(value_name = "PACKAGE", value_parser = prepare::parse_package_name)]
+        packages: Vec<String>,
+        /// Keep the packages for this long. `0s` ends their protection.
+        #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = offline::parse_period, requires = "packages")]
+        period: Duration,
+        #[command(flatten)]
+        output: OutputFormat,
+    },
     /// List the packages selected for prefetching.
     ///
     /// Packages are listed in order of priority, with their state, the reason they were selected and any download
@@ -64,7 +76,10 @@ const EXIT_CODE_PACKAGES_FAILED: u8 = 4;
 
 pub(super) fn dispatch(subcommand: PrefetchCommand, socket: &Path) -> anyhow::Result<ExitCode> {
     match subcommand {
-        PrefetchCommand::Run(output) => {
+        PrefetchCommand::Run { packages, period, output } if !packages.is_empty() => {
+            return prepare::run(socket, &packages, period, output);
+        }
+        PrefetchCommand::Run { output, .. } => {
             let prefetcher = run_prefetch(socket, output)?;
             print_text_or_json(&prefetcher, output, format_status)?;
             return Ok(ExitCode::from(if prefetcher.failed == 0 && prefetcher.missing.is_empty() {
@@ -79,7 +94,10 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, socket: &Path) -> anyhow::Re
         }
         PrefetchCommand::Status(output) => {
             let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())?;
-            print_text_or_json(&status.helper, output, |own| format_status(own) + &format_site_usage(&status))?;
+            print_text_or_json(&status.helper, output, |own| {
+                let readiness = status.readiness().as_ref().map(prepare::format_readiness).unwrap_or_default();
+                readiness + &format_status(own) + &format_site_usage(&status)
+            })?;
         }
         PrefetchCommand::Import { folder: dir, output } => {
             let report = run_import(socket, &dir, output)?;

@@ -10,7 +10,7 @@ use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
     ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, FileListing, Health, PopularPackage, Problem,
-    RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamRate, UpstreamServerTraffic,
+    Readiness, RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamRate, UpstreamServerTraffic,
 };
 use crate::telemetry::text::{format_minutes_ago, replace_control_characters, shorten_for_display};
 use crate::web::setup;
@@ -34,6 +34,8 @@ struct StatusScreen {
 #[derive(serde::Serialize)]
 pub(super) struct StatusOutput<'a> {
     pub(super) problems: Vec<Problem>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) readiness: Option<Readiness>,
     #[serde(flatten)]
     pub(super) status: &'a Status,
 }
@@ -55,6 +57,10 @@ pub(super) fn format_status(
         StatusScreen { text: format!("{header}  up {}\n\n", format_duration(now.since(node.started))), width };
     let problems = status.problems(health, now);
     add_problems(&mut screen, &problems, is_service);
+    if let Some(readiness) = status.readiness() {
+        screen.add_row("prefetch", &readiness.summary());
+        screen.add_list("", 2, &readiness.obstacles(), ToString::to_string);
+    }
     let is_healthy = !problems.iter().any(|problem| problem.kind.is_alarm());
     if is_healthy
         && status.site.history.total.requests == 0

@@ -1,6 +1,7 @@
 //! What administrators have declared for the whole site, for a limited time. Servers exchange their copies, and the later
 //! declaration about a subject wins, so all of them agree whatever the order of the exchanges.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -8,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::os::clock::Timestamp;
 
 pub(crate) const DECLARATION_PERIOD_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+
+/// The limit for the names of all declarations. The oldest are dropped.
+pub(crate) const DECLARED_PACKAGES_MAX: usize = 1000;
 
 /// A declaration that has ended is kept, because it overrides the earlier one of a server that was down.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -20,6 +24,8 @@ pub(crate) struct Declaration {
 #[serde(default)]
 pub(crate) struct Declarations {
     pub(crate) offline: Declaration,
+    /// The packages that every server keeps, by name or pattern.
+    pub(crate) packages: BTreeMap<String, Declaration>,
 }
 
 impl Declaration {
@@ -39,6 +45,26 @@ impl Declaration {
 impl Declarations {
     pub(crate) fn merge(&mut self, other: &Self) {
         self.offline = self.offline.max(other.offline);
+        for (name, theirs) in &other.packages {
+            let own = self.packages.entry(name.clone()).or_default();
+            *own = (*own).max(*theirs);
+        }
+        self.drop_oldest_packages();
+    }
+
+    /// Replaces the declarations for `names`, and keeps those for other packages.
+    pub(crate) fn declare_packages(&mut self, names: &[String], now: Timestamp, period: Duration) {
+        let declaration = self.packages.values().copied().max().unwrap_or_default().replacement(now, period);
+        self.packages.extend(names.iter().map(|name| (name.clone(), declaration)));
+        self.drop_oldest_packages();
+    }
+
+    fn drop_oldest_packages(&mut self) {
+        if self.packages.len() > DECLARED_PACKAGES_MAX {
+            let mut packages = Vec::from_iter(std::mem::take(&mut self.packages));
+            packages.sort_by_key(|(_, declaration)| std::cmp::Reverse(*declaration));
+            self.packages = packages.into_iter().take(DECLARED_PACKAGES_MAX).collect();
+        }
     }
 }
 
@@ -78,5 +104,18 @@ mod tests {
         assert_eq!(declared.end_if_in_force(now), Some(declared.until));
         assert_eq!(declared.end_if_in_force(declared.until), None);
         assert_eq!(Declaration { until: Timestamp(u64::MAX), ..declared }.end_if_in_force(now), None);
+    }
+
+    #[test]
+    fn packages_of_two_courses_are_merged_and_end_separately() {
+        let now = Timestamp(1_800_000_000_000);
+        let [mut first, mut second] = [(); 2].map(|()| Declarations::default());
+        first.declare_packages(&["vlc".into()], now, Duration::from_secs(60));
+        second.declare_packages(&["gimp".into()], now, Duration::from_secs(60));
+        second.merge(&first);
+        second.declare_packages(&["vlc".into()], now, Duration::ZERO);
+        first.merge(&second);
+        let in_force = first.packages.iter().filter(|(_, it)| it.end_if_in_force(now).is_some());
+        assert_eq!(Vec::from_iter(in_force.map(|(name, _)| name)), ["gimp"]);
     }
 }

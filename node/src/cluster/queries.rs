@@ -60,6 +60,8 @@ pub(crate) enum PeerQuery {
     MirrorList(String),
     /// Sends the site's declarations. The peer responds with its own, once it has applied and saved them.
     Declarations(Declarations),
+    /// Requests the repositories that the peer's clients use, for `imirror prefetch run PACKAGE`.
+    RepositoriesInUse,
 }
 
 impl PeerQuery {
@@ -74,6 +76,7 @@ impl PeerQuery {
             Self::RepositorySizes(bases) => format!("sizes {}", json(bases)?),
             Self::MirrorList(url) => format!("mirror-list {url}"),
             Self::Declarations(all) => format!("declarations {}", json(all)?),
+            Self::RepositoriesInUse => "repositories".into(),
             Self::TransferRates(span) => span.name().into(),
             Self::TrafficTotals(totals) => format!("counted {}", json(totals)?),
             Self::RosterAndStatistics(message) => format!("records {}", json(message)?),
@@ -115,7 +118,11 @@ impl PeerQuery {
             // A workstation's settings would make a server refuse all clients.
             Self::SiteSettings => None,
             // These queries concern only servers.
-            Self::PublicAddress | Self::TestConnections | Self::MirrorList(_) | Self::Declarations(_) => None,
+            Self::PublicAddress
+            | Self::TestConnections
+            | Self::MirrorList(_)
+            | Self::Declarations(_)
+            | Self::RepositoriesInUse => None,
         }
     }
 
@@ -127,6 +134,7 @@ impl PeerQuery {
             None if text == "settings" => Some(Self::SiteSettings),
             None if text == "address" => Some(Self::PublicAddress),
             None if text == "test" => Some(Self::TestConnections),
+            None if text == "repositories" => Some(Self::RepositoriesInUse),
             None if text == "popularity" => Some(Self::PackageRequestCounts),
             None => ChartTimeSpan::from_name(text).map(Self::TransferRates),
             Some(("counted", totals)) => json(totals).ok().map(Self::TrafficTotals),

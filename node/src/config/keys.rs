@@ -157,7 +157,8 @@ pub fn suggest_key(name: &str) -> Option<String> {
     in_other_section.map(str::to_owned).or_else(|| closest_spelling(name, all_keys().map(|k| k.name).chain(sections)))
 }
 
-fn closest_spelling<'a>(name: &str, valid_keys: impl Iterator<Item = &'a str>) -> Option<String> {
+/// Returns the candidate of which `name` is most likely a misspelling.
+pub fn closest_spelling<'a>(name: &str, valid_keys: impl Iterator<Item = &'a str>) -> Option<String> {
     // Suggest the most similar key only if at most a third of its characters differ from the misspelled name.
     let closest = valid_keys.min_by_key(|key| strsim::osa_distance(name, key))?;
     (strsim::osa_distance(name, closest) <= name.len().max(closest.len()) / 3).then(|| closest.to_owned())

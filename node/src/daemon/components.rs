@@ -28,7 +28,7 @@ use crate::logins::Logins;
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{net, tasks};
-use crate::prefetch::{ImportHandle, Prefetcher};
+use crate::prefetch::{ImportHandle, Prefetcher, Preparer};
 use crate::proxy::Proxy;
 use crate::python_index::PythonIndexPages;
 use crate::registries::RegistryCache;
@@ -87,6 +87,7 @@ pub(super) struct Components {
     pub(super) host_names: ClientHostNames,
     pub(super) search: FileSearch,
     pub(super) prefetcher: Prefetcher,
+    pub(super) preparer: Arc<Preparer>,
     pub(super) import: ImportHandle,
     pub(super) events: EventBroadcaster,
     /// The progress or result of the most recent `imirror verify`.
@@ -192,6 +193,7 @@ impl Components {
         let logins = Logins::open(&config.logins, node.store.clone(), routes, limits, telemetry.clone(), &clock).await;
         let peer_transfers = PeerTransferService::new(&node, &fetch, role.transfers);
         let prefetcher = Prefetcher::new(config.prefetch.clone(), &config.state_dir, snapshots.clone(), &node, &fetch);
+        let preparer = Preparer::new(&config.prefetch, &config.state_dir, &snapshots, &mirror_lists, &node, &fetch);
         let import = ImportHandle::new(&node);
         let statistics = SiteStatistics::open(
             config.name.clone(),
@@ -239,6 +241,7 @@ impl Components {
             host_names: ClientHostNames::with_system_resolver(),
             search,
             prefetcher,
+            preparer,
             import,
             events: EventBroadcaster::default(),
             verification,

@@ -73,6 +73,7 @@ impl Components {
 
     fn apply_declarations(&self, declarations: &Declarations) {
         self.upstream.host_health.set_declared_outage(declarations.offline);
+        self.preparer.set_packages(&declarations.packages);
     }
 
     /// Returns the names of those `servers` that have not confirmed this node's declarations.

@@ -84,7 +84,8 @@ fn join_site(components: &Arc<Components>) {
     let site = components.site.clone();
     let generations = components.generations.clone();
     let drain = components.drain.clone();
-    store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain }));
+    let protected = components.preparer.protected_files();
+    store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain, protected }));
     tasks::run_blocking("reconcile the cache index", move || {
         if let Err(fault) = store.report_all_entries_to_observer() {
             tracing::warn!(%fault, "cannot announce all cached files to the other nodes, so they may download some \
@@ -162,6 +163,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     }
     tasks::spawn("sample statistics", sampling::sample_periodically(components.clone(), stopping));
     let prefetcher = tasks::spawn("prefetcher", components.prefetcher.clone().run());
+    let preparer = tasks::spawn("prepare the declared packages", components.preparer.clone().run());
     let has_logged_instructions = components.log_startup_instructions();
     if !has_logged_instructions {
         tasks::spawn("log the setup command", components.clone().log_instructions_when_network_is_up());
@@ -177,6 +179,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
     components.connection_tests.is_stopping.store(true, std::sync::atomic::Ordering::Relaxed);
     // Otherwise the prefetcher would request files again after the shutdown has interrupted their downloads.
     prefetcher.abort();
+    preparer.abort();
     components.prefetcher.save_statistics().await;
     tracing::info!("stopping: waiting up to {} s for responses in progress to finish", SHUTDOWN_GRACE_PERIOD.as_secs());
     stop.send_replace(true);

@@ -112,6 +112,7 @@ impl NodeQueries for Components {
             settings: self.settings_status(),
             address_tests: self.connection_tests.addresses.lock().clone(),
             offline: self.declared_outage(),
+            preparation: self.preparer.status(),
             details_hidden: false,
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
@@ -281,6 +282,24 @@ impl OperatorCommands for Components {
 
     fn declare_offline(&self, period: Duration) -> BoxFuture<'_, Result<status::DeclarationResult, Fault>> {
         Box::pin(self.declare(move |all| all.offline = all.offline.replacement(self.clock.now(), period)))
+    }
+
+    fn declare_packages(
+        &self,
+        names: Vec<String>,
+        period: Duration,
+    ) -> BoxFuture<'_, Result<Result<status::DeclarationResult, String>, Fault>> {
+        Box::pin(async move {
+            if !period.is_zero() {
+                self.refresh_peer_status_reports().await;
+                if let Err(refusal) = self.preparer.check(&names, self.status().smallest_cache_of_servers()).await {
+                    return Ok(Err(refusal.hidden()));
+                }
+            }
+            let result = self.declare(|all| all.declare_packages(&names, self.clock.now(), period)).await?;
+            self.statistics.expire_peer_status_reports().await;
+            Ok(Ok(result))
+        })
     }
 
     fn start_cache_verification(&self) -> CacheVerificationProgress {

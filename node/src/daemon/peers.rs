@@ -21,6 +21,7 @@ use crate::family::ContentClass;
 use crate::fetch::{PeerFetcher, Purger};
 use crate::os::clock::Timestamp;
 use crate::os::load::CpuLoad;
+use crate::prefetch::ProtectedFiles;
 use crate::repository::{MetadataGenerations, Standing};
 use crate::server::detour::serve_detour;
 use crate::server::peer::PeerTransferService;
@@ -160,6 +161,7 @@ impl Components {
             PeerQuery::RepositorySizes(bases) => json(search.own_repository_sizes(bases).await.ok()?),
             PeerQuery::MirrorList(url) => json(self.mirror_lists.copy_for_peer(&url)?),
             PeerQuery::Declarations(theirs) => json(self.update_declarations(|own| own.merge(&theirs)).await.ok()?),
+            PeerQuery::RepositoriesInUse => json(self.preparer.report_repositories()),
             PeerQuery::TransferRates(span) => json(statistics.own_transfer_rates(span)),
             PeerQuery::TrafficTotals(totals) => json(statistics.respond_to_traffic_totals(totals)),
             PeerQuery::RosterAndStatistics(message) => json(statistics.respond_to_roster_exchange(message, is_visitor)),
@@ -186,6 +188,7 @@ pub(super) struct StoreWatcher {
     pub(super) site: cluster::site::Site,
     pub(super) generations: Arc<MetadataGenerations>,
     pub(super) drain: DrainState,
+    pub(super) protected: Arc<ProtectedFiles>,
 }
 
 impl StoreObserver for StoreWatcher {
@@ -201,6 +204,11 @@ impl StoreObserver for StoreWatcher {
 
     fn on_removed(&self, key: &KeyHash) {
         self.site.set_key_cached(key, false);
+        self.protected.record_removal(key);
+    }
+
+    fn is_protected(&self, entry: &CacheEntry) -> bool {
+        self.protected.contains(entry)
     }
 
     fn is_kept_by_peer(&self, key: &KeyHash) -> bool {

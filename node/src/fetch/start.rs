@@ -152,6 +152,7 @@ impl DownloadStarter {
             // A node can replace a rejected signature only if it has stored it.
             needs_own_copy: offer.provenance.is_untrusted_peer()
                 || signed_package(&fetch.url).is_some()
+                || fetch.prefetch.is_some()
                 || (sources.has_lease() && self.site.is_in_other_zone(candidate.peer)),
         });
         // Content that is arriving from upstream gets no revalidation time, so that the nodes that join this download

@@ -32,9 +32,6 @@ impl Prefetcher {
     /// Loads the metadata of each configured repository. If no client has recently requested a repository's metadata,
     /// its path is unknown, so the usual paths of each package format are probed.
     pub(super) async fn load_configured_repositories(&self) {
-        if !self.should_prefetch_configured_repositories() {
-            return;
-        }
         for name in self.0.repos.configured_repository_names() {
             for _ in 0..MIRROR_LIST_WAIT_SECONDS {
                 if !self.0.repos.mirrors(name).is_empty() {
@@ -160,9 +157,13 @@ impl Prefetcher {
         self.fetch_initial_indexes(top_level).await;
     }
 
+    pub(super) fn initial_indexes(&self, top_level: &Url) -> Vec<ListedFile> {
+        select_initial_indexes(top_level, self.0.generations.indexes_if_none_parsed(top_level), ARCH)
+    }
+
     /// Downloads an initial set of package indexes for `top_level`, unless one of its indexes has already been parsed.
     pub(super) async fn fetch_initial_indexes(&self, top_level: &Url) {
-        for index in select_initial_indexes(top_level, self.0.generations.indexes_if_none_parsed(top_level), ARCH) {
+        for index in self.initial_indexes(top_level) {
             if let Err(fault) = self.0.snapshots.metadata.prefetch_package_index(&index, &self.0.throttle).await {
                 tracing::info!(url = %index.url, %fault, "cannot prefetch a package index");
             }

@@ -15,12 +15,15 @@
 //! 2. `plan/closure.rs` follows the dependencies of the popular packages, once in the earlier and once in the current
 //!    metadata. `plan/upgrades.rs` selects the difference, and `plan.rs` applies the limits.
 //! 3. This module downloads the files, and `usage.rs` tracks whether any node's clients request them.
+//!
+//! `preparation/` keeps the packages that an administrator has named in `imirror prefetch run`.
 
 mod baseline;
 mod configured;
 mod import;
 pub mod plan;
 mod popularity;
+mod preparation;
 mod schedule;
 mod usage;
 
@@ -37,6 +40,7 @@ use baseline::PlannedMetadata;
 pub use import::{ImportHandle, PackageDirectory};
 use plan::{PlanOptions, PlannedFile, PrefetchPlan, PrefetchReason, RequestCounts};
 use popularity::{NAMES_PER_NODE_MAX, PeerRequestCounts};
+pub use preparation::{Preparer, ProtectedFiles};
 use usage::UsageTracker;
 
 use crate::cluster::queries::PeerQuery;
@@ -408,7 +412,9 @@ impl Prefetcher {
     /// Revalidates the metadata of the repositories in use and downloads any missing package indexes.
     async fn refresh_repository_metadata(&self) {
         self.lock_state().activity = PrefetcherActivity::Checking;
-        self.load_configured_repositories().await;
+        if self.should_prefetch_configured_repositories() {
+            self.load_configured_repositories().await;
+        }
         let now = self.0.clock.now();
         let age = (self.0.config.interval / 2).min(METADATA_REVALIDATION_AGE_MAX);
         let snapshots = &self.0.snapshots;
@@ -449,20 +455,16 @@ impl Prefetcher {
         peer_requests.site_totals(&own, gossiped)
     }
 
-    /// Makes a plan on a thread with the lowest priority, so that planning takes no CPU time from clients.
     async fn make_plan(&self, views: Vec<RepositoryView>, requests: RequestCounts) -> std::io::Result<PrefetchPlan> {
         let listed = self.0.config.prepopulate.clone();
         let now = self.0.clock.now();
         let bytes_max = self.0.store.usage().limit_bytes / 100 * PREFETCH_CACHE_PERCENT_MAX;
-        let (sender, receiver) = oneshot::channel();
-        // The runtime's thread pool is unsuitable, because a thread cannot raise its priority again.
-        std::thread::Builder::new().name("plan".into()).spawn(move || {
-            tasks::set_lowest_thread_priority();
+        run_planning(move || {
             let options =
                 PlanOptions { requests: &requests, popular_max: POPULAR_PACKAGES_MAX, listed: &listed, bytes_max };
-            let _ = sender.send(plan::plan_prefetch(&views, options, now));
-        })?;
-        receiver.await.map_err(std::io::Error::other)
+            plan::plan_prefetch(&views, options, now)
+        })
+        .await
     }
 
     async fn update_plan(&self, views: Vec<RepositoryView>, is_urgent: bool) {
@@ -563,4 +565,15 @@ impl Prefetcher {
     fn lock_state(&self) -> MutexGuard<'_, PrefetcherState> {
         self.0.state.lock()
     }
+}
+
+/// Runs `work` on a thread with the lowest priority, so that planning takes no CPU time from clients.
+async fn run_planning<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
+    let (sender, receiver) = oneshot::channel();
+    // The runtime's thread pool is unsuitable, because a thread cannot raise its priority again.
+    std::thread::Builder::new().name("plan".into()).spawn(move || {
+        tasks::set_lowest_thread_priority();
+        let _ = sender.send(work());
+    })?;
+    receiver.await.map_err(std::io::Error::other)
 }

@@ -36,6 +36,10 @@ pub trait StoreObserver: Send + Sync {
     /// Returns whether another node holds this object and is responsible for keeping it. Of several holders, exactly one
     /// is responsible, so that they do not all treat their copies as spare.
     fn is_kept_by_peer(&self, key: &KeyHash) -> bool;
+    /// Returns whether an administrator has asked the node to keep this file.
+    fn is_protected(&self, _: &CacheEntry) -> bool {
+        false
+    }
     /// Returns whether one of this node's package indexes lists the package.
     fn is_listed(&self, _package: &Url) -> bool {
         false

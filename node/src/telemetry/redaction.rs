@@ -6,8 +6,9 @@ pub use imirror_common::privacy::redact_secrets_in_urls;
 
 use super::status::{
     ChecksumInRepositoryMetadata, DownloadProgress, FileStateAndHistory, Health, ImportProgress, LoggedRequest,
-    PeerStatusReport, PrefetchPackageStatus, PrefetcherStatus, RecentFailure, RecentRequest, RepositoryStatus,
-    SiteMemberStatus, SiteStatus, Status, TopLevelMetadataStatus, UrlLogEvent, UrlLookupResult, WhyCommandResult,
+    PeerStatusReport, PrefetchPackageStatus, PrefetcherStatus, PreparationStatus, RecentFailure, RecentRequest,
+    RepositoryStatus, SiteMemberStatus, SiteStatus, Status, TopLevelMetadataStatus, UrlLogEvent, UrlLookupResult,
+    WhyCommandResult,
 };
 
 /// A value with text fields that must be redacted before it is displayed or returned by the API.
@@ -59,11 +60,12 @@ macro_rules! hide {
 // These are the fields that can contain a URL, and so a secret. A test checks that this list includes every such field
 // of `Status` and `Health`.
 hide! {
-    Status { site, downloads, repos, helper, errors, recent_requests }
+    Status { site, downloads, repos, helper, errors, recent_requests, preparation }
+    PreparationStatus { missing }
     RecentRequest { url }
     SiteStatus { nodes, repository_savings }
     SiteMemberStatus { report }
-    PeerStatusReport { downloads, errors, repos, helper, health, recent_requests }
+    PeerStatusReport { downloads, errors, repos, helper, health, recent_requests, preparation }
     DownloadProgress { url }
     RepositoryStatus { name, upstreams, metalink, roots }
     TopLevelMetadataStatus { url }

@@ -8,6 +8,7 @@ mod listing;
 mod members;
 mod outages;
 mod problems;
+mod readiness;
 mod results;
 mod settings;
 mod site;
@@ -33,6 +34,7 @@ pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
 pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode, SiteMembers};
 pub use outages::RepositoryState;
 pub use problems::{Problem, ProblemKind};
+pub use readiness::{PreparationStatus, Readiness, ReadinessState, ServerReadiness};
 pub use results::{
     CacheVerificationProgress, ChecksumInRepositoryMetadata, DrainProgress, ImportProgress, PrefetchPackageStatus,
     PrefetchedBytes, PurgeSummary, StoredObject, UrlLookupResult,
@@ -95,6 +97,9 @@ pub struct Status {
     /// Set while an administrator has declared the site offline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offline: Option<DeclaredOutage>,
+    /// Set while this node keeps the packages of `imirror prefetch run PACKAGE`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preparation: Option<PreparationStatus>,
     /// Whether this is the status for a visitor, in which the lists of clients, repositories, files and errors are empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub details_hidden: bool,
@@ -248,6 +253,7 @@ impl Status {
             settings: SettingsStatus::default(),
             address_tests: vec![],
             offline: None,
+            preparation: None,
             details_hidden: false,
         }
     }

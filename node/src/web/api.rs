@@ -212,6 +212,10 @@ async fn run_operator_command(
         (Endpoint::Offline, _) => {
             json_or_error_response(async { commands.declare_offline(parse_period(query)?).await }.await)
         }
+        (Endpoint::Prepare, _) => {
+            let names = Vec::from_iter(query.split('&').filter_map(|it| it.strip_prefix("name=")).map(percent_decode));
+            json_or_error_response(async { commands.declare_packages(names, parse_period(query)?).await }.await)
+        }
         (Endpoint::Verify, &Method::POST) => json_response(&commands.start_cache_verification()),
         (Endpoint::Verify, _) => progress_response(commands.verify_progress(), "No verification has been started.\n"),
         (Endpoint::Prefetch, &Method::POST) => json_response(&commands.trigger_prefetch()),
@@ -440,6 +444,14 @@ pub(crate) mod tests {
             self.changes.fetch_add(1, Ordering::Relaxed);
             Box::pin(std::future::ready(Ok(DeclarationResult::default())))
         }
+        fn declare_packages(
+            &self,
+            _: Vec<String>,
+            _: Duration,
+        ) -> BoxFuture<'_, Result<Result<DeclarationResult, String>, Fault>> {
+            self.changes.fetch_add(1, Ordering::Relaxed);
+            Box::pin(std::future::ready(Ok(Ok(DeclarationResult::default()))))
+        }
         fn start_cache_verification(&self) -> CacheVerificationProgress {
             self.changes.fetch_add(1, Ordering::Relaxed);
             CacheVerificationProgress { objects: 3, ..CacheVerificationProgress::default() }
@@ -511,6 +523,7 @@ pub(crate) mod tests {
             ("POST", "/-/api/purge?x"),
             ("POST", "/-/api/remove-node?self"),
             ("POST", "/-/api/offline?seconds=60"),
+            ("POST", "/-/api/prepare?seconds=60&name=vlc"),
             ("POST", "/-/api/verify"),
             ("GET", "/-/api/verify"),
             ("POST", "/-/api/prefetch"),

@@ -77,6 +77,12 @@ pub trait OperatorCommands: Send + Sync {
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
     /// Declares the site offline for `period`. A period of zero ends that state.
     fn declare_offline(&self, period: Duration) -> BoxFuture<'_, Result<DeclarationResult, Fault>>;
+    /// Makes every server download and keep these packages for `period`. The inner error explains why they are refused.
+    fn declare_packages(
+        &self,
+        names: Vec<String>,
+        period: Duration,
+    ) -> BoxFuture<'_, Result<Result<DeclarationResult, String>, Fault>>;
     /// Starts verifying all cached objects, unless a verification is already running. Returns the progress.
     fn start_cache_verification(&self) -> CacheVerificationProgress;
     /// Returns the progress of `imirror verify`, which checks all cached files, or `None` if no such check was started.

@@ -78,6 +78,7 @@ endpoints! {
     Offline         "/-/api/offline",     Unlisted("POST"),                   Operator, Own;
     Verify          "/-/api/verify",      Unlisted("GET, HEAD, POST"),        Operator, Own;
     Prefetch        "/-/api/prefetch",    Unlisted("GET, HEAD, POST"),        Operator, Own;
+    Prepare         "/-/api/prepare",     Unlisted("POST"),                   Operator, Own;
     Import          "/-/api/import",      Unlisted("GET, HEAD, POST"),        Operator, Own;
     Drain           "/-/api/drain",       Unlisted("GET, HEAD, POST, DELETE"), Operator, Own;
 }

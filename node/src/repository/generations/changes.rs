@@ -72,6 +72,21 @@ impl MetadataGenerations {
         self.read_state().has_parsed_index(&index_name_from_digest(&file.checksum.digest))
     }
 
+    /// Returns all files that the current version of the top-level metadata at `url` lists.
+    pub fn currently_listed_files(&self, url: &Url) -> Vec<ListedFile> {
+        let state = self.read_state();
+        let Some(top_level) = state.top_level_metadata(url) else { return Vec::new() };
+        top_level.generations.first().map(|it| top_level.listed_files(it.listing.files.keys())).unwrap_or_default()
+    }
+
+    /// Returns the files that have changed from any retained version of the top-level metadata at `url`.
+    pub fn files_changed_recently(&self, url: &Url) -> Vec<ChangedFile> {
+        let state = self.read_state();
+        let Some(top_level) = state.top_level_metadata(url) else { return Vec::new() };
+        let Some((current, earlier)) = top_level.generations.split_first() else { return Vec::new() };
+        earlier.iter().flat_map(|old| top_level.changes(&old.listing, &current.listing)).collect()
+    }
+
     /// Returns the files that have changed from the version `object` of the top-level metadata at `url` to the current
     /// version. Returns `None` if `object` is not retained, or has been withdrawn.
     pub fn files_changed_since(&self, url: &Url, object: &ContentId) -> Option<Vec<ChangedFile>> {

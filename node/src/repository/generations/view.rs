@@ -178,7 +178,7 @@ fn dir_of(file: &ListedFile) -> &str {
 impl TopLevelMetadata {
     /// Returns the URLs and expected checksums of `paths` according to the current metadata version. Unlisted paths are
     /// skipped.
-    fn listed_files<'p>(&self, paths: impl Iterator<Item = &'p String>) -> Vec<ListedFile> {
+    pub(super) fn listed_files<'p>(&self, paths: impl Iterator<Item = &'p String>) -> Vec<ListedFile> {
         paths.filter_map(|path| self.file_in(&self.generations.first()?.listing, path)).collect()
     }
 

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::client_list::sum_by_machine;
 use super::{
     AddressTest, CacheUsage, ClientNote, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health,
-    PopularPackage, PrefetchedBytes, PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus,
-    SettingsStatus, SiteStatus, SlowClient, Status, UpstreamRate, UpstreamServerTraffic,
+    PopularPackage, PrefetchedBytes, PrefetcherStatus, PreparationStatus, RecentFailure, RecentRequest, RefusedClient,
+    RepositoryStatus, SettingsStatus, SiteStatus, SlowClient, Status, UpstreamRate, UpstreamServerTraffic,
 };
 use crate::telemetry::STATUS_CLIENTS_MAX;
 
@@ -42,6 +42,8 @@ pub struct PeerStatusReport {
     pub settings: SettingsStatus,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub address_tests: Vec<AddressTest>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preparation: Option<PreparationStatus>,
 }
 
 /// A client, together with the node that it used most recently.
@@ -124,6 +126,7 @@ impl PeerStatusReport {
             upstream_rates,
             settings,
             address_tests,
+            preparation,
             ..
         } = status;
         downloads.truncate(STATUS_REPORT_LIST_ENTRIES_MAX);
@@ -146,6 +149,7 @@ impl PeerStatusReport {
             upstream_rates,
             settings,
             address_tests,
+            preparation,
         }
     }
 }

@@ -118,7 +118,15 @@ pub(super) fn render_prefetcher_progress(snapshot: &SiteSnapshot<'_>) -> Markup 
     };
     let usage = snapshot.status.site_prefetched_bytes().describe(format_bytes);
     let usage = usage.map(|usage| html!("<p>Prefetched: {}.</p>", usage));
-    usage.into_iter().chain(snapshot.status.site_prefetchers().into_iter().map(describe)).collect()
+    let readiness = snapshot.status.readiness().map(|readiness| {
+        let obstacles: Markup = readiness.obstacles().iter().map(|line| html!("<li>{}</li>", line)).collect();
+        html!(
+            "<p>The site is {}.</p>{}",
+            readiness.summary(),
+            (!obstacles.is_empty()).then(|| html!("<ul class=problems>{}</ul>", obstacles))
+        )
+    });
+    readiness.into_iter().chain(usage).chain(snapshot.status.site_prefetchers().into_iter().map(describe)).collect()
 }
 
 fn describe_prefetcher(prefetcher: &PrefetcherStatus) -> Markup {
