@@ -17,7 +17,7 @@ use crate::prefetch::{METADATA_REVALIDATION_AGE_MAX, PEER_QUERY_TIMEOUT};
 use crate::repository::signature::MetadataSignature;
 use crate::repository::{ContentId, ListedFile, RepositoryView};
 
-/// One entry in the response to [`PeerQuery::RepositoriesInUse`].
+/// One entry in the response to a peer's query for the repositories in use.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RepositoryInUse {
     /// The cache URL of the top-level metadata.
@@ -42,7 +42,7 @@ impl Preparer {
         views
     }
 
-    /// Responds to [`PeerQuery::RepositoriesInUse`].
+    /// Responds to a peer's query for the repositories in use.
     pub fn report_repositories(&self) -> Vec<RepositoryInUse> {
         let describe = |view: RepositoryView| RepositoryInUse {
             url: view.url.to_string(),
@@ -63,6 +63,10 @@ impl Preparer {
         let reports: Vec<(NodeId, Vec<RepositoryInUse>)> =
             site.query_peers(&site.trusted_peers(), &PeerQuery::RepositoriesInUse, PEER_QUERY_TIMEOUT).await;
         reports.into_iter().flat_map(|(_, report)| report).collect()
+    }
+
+    pub(super) fn has_other_version_than(&self, report: &RepositoryInUse) -> bool {
+        Url::parse(&report.url).is_ok_and(|url| self.node.generations.current_metadata_hash(&url) != report.version)
     }
 
     /// Gets the top-level metadata that this server lacks, or of which a peer has another version.

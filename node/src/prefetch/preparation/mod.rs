@@ -36,7 +36,7 @@ pub use protected::ProtectedFiles;
 /// How often the other servers are asked for new metadata, and the declarations are checked for their end.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The pause before a round that only retries failed downloads, or finds the further indexes that clients now use.
+/// The longest pause between two rounds. Without a change, a round only finds the further indexes that clients now use.
 const ROUND_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The status lists at most this many missing files.
@@ -186,15 +186,20 @@ impl Preparer {
         }
 
         let mut parsed_metadata = self.node.generations.subscribe_to_parsed_metadata();
+        let mut retry_pause = POLL_INTERVAL;
         loop {
             parsed_metadata.mark_unchanged();
             let reports = self.repositories_of_peers().await;
-            self.run_round(names, &reports).await;
+            let is_complete = self.run_round(names, &reports).await;
+            // A peer can report new metadata before its inventory has arrived, and a metalink is reused for some seconds.
+            let is_settled = is_complete && !reports.iter().any(|report| self.has_other_version_than(report));
+            let pause = if is_settled { ROUND_INTERVAL } else { retry_pause };
+            retry_pause = POLL_INTERVAL;
             tokio::select! {
                 Ok(()) = parsed_metadata.changed() => sleep(DELAY_AFTER_NEW_METADATA).await,
                 () = self.protected.removal.notified() => sleep(POLL_INTERVAL).await,
                 () = self.wait_for_change_at_peers(&reports) => {}
-                () = sleep(ROUND_INTERVAL) => {}
+                () = sleep(pause) => retry_pause = ROUND_INTERVAL.min(pause * 2),
             }
         }
     }
@@ -213,7 +218,8 @@ impl Preparer {
         self.plan(self.repositories_in_use(), names.to_vec(), bytes_max).await
     }
 
-    async fn run_round(&self, names: &[String], reports: &[RepositoryInUse]) {
+    /// Returns whether nothing is missing.
+    async fn run_round(&self, names: &[String], reports: &[RepositoryInUse]) -> bool {
         let mut round = Round { keys: Some(HashSet::new()), missing: Vec::new() };
         self.follow_peers(reports, &mut round).await;
         for view in self.repositories_in_use() {
@@ -243,6 +249,7 @@ impl Preparer {
         let mut progress = self.progress.lock();
         progress.is_finished = true;
         progress.missing = missing;
+        progress.missing.is_empty()
     }
 
     async fn keep_packages(&self, files: &[PlannedFile], round: &mut Round) {
