@@ -42,8 +42,8 @@ enum ClientCommand {
     Nodes(crate::nodes::NodeCommand),
     /// Choose a node, and start a relay to it in the background.
     ///
-    /// Prints the relay's address and the node's, followed by `no-logins` if the node has no login for this machine.
-    /// Prints nothing if downloads should bypass the cache.
+    /// Prints the relay's address and the node's, followed by `offline` if the site is declared offline, and by
+    /// `no-logins` if the node has no login for this machine. Prints nothing if downloads should bypass the cache.
     #[command(hide = true)]
     Relay(crate::relay::RelayArguments),
     /// Test whether a node serves a path.

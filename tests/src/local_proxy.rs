@@ -29,6 +29,7 @@ pub fn start_mock_node() -> Origin {
         client: [127, 0, 0, 1].into(),
         machine: None,
         logins: false,
+        offline: false,
         nodes: Vec::new(),
     };
     node.put(

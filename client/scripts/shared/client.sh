@@ -216,7 +216,8 @@ node='' node_name='' is_relayed=''
 # a repository that the package manager reaches without a proxy. If that repository's server is much nearer than any node,
 # no node is used.
 # Reads $HERE, $relay_owner, $IMIRROR_CHECK, $_imirror_relay and the proxy variables. Sets $is_relayed, $node_name, and
-# $node, which is empty if it fails. Sets $login_node for `node_has_logins` if the node has no login for this machine.
+# $node, which is empty if it fails. Sets $login_node for `node_has_logins` if the node has no login for this machine,
+# and $offline_node for `is_site_offline`.
 find_node() { # [URL]
   node='' is_relayed=''
   if [ ! -e "$HERE/site" ]; then
@@ -238,6 +239,7 @@ find_node() { # [URL]
   relay=$(exec timeout 5 "$HERE/imirror" client relay --owner "$relay_owner" "$@" </dev/null)
   case $relay in *[!]A-Za-z0-9.:\ [-]*) return 1 ;; 127.0.0.1:[0-9]*' '?*) ;; *) return 1 ;; esac
   node=${relay%% *} node_name=${relay#* } node_name=${node_name%% *} is_relayed=yes
+  case $relay in *' '*' offline'*) offline_node=+$node ;; *) offline_node=-$node ;; esac
   case $relay in *' no-logins') login_node=-$node ;; esac
 } 2>/dev/null
 

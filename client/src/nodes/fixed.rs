@@ -28,6 +28,7 @@ pub(super) fn choose_first_responding_node(
         explanation: [reason].into_iter().chain(details).collect(),
         key: chosen.as_ref().map(|(_, list)| list.key),
         lacks_logins: chosen.as_ref().is_some_and(|(_, list)| !list.logins),
+        is_offline: chosen.as_ref().is_some_and(|(_, list)| list.offline),
         route: chosen.map_or(DownloadRoute::NoNode, |(address, _)| DownloadRoute::Node(address)),
     }
 }

@@ -68,6 +68,8 @@ pub struct NodeChoice {
     pub key: Option<SiteKey>,
     /// Whether the chosen node's list shows that this machine may use none of that node's logins.
     pub lacks_logins: bool,
+    /// Whether that list shows that the site is declared offline.
+    pub is_offline: bool,
     /// Lines of text for the user: why a node is used or the cache is bypassed, and then the result for each address
     /// that was contacted.
     pub explanation: Vec<String>,
@@ -90,6 +92,7 @@ pub fn choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> NodeChoice
         route: DownloadRoute::NoNode,
         key: None,
         lacks_logins: false,
+        is_offline: false,
         explanation: vec![format!("Downloads bypass the cache: {error:#}")],
     })
 }

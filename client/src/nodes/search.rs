@@ -197,7 +197,8 @@ fn decide_and_explain_route(
     let has_chosen_node = matches!(route, DownloadRoute::Node(_));
     let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(has_chosen_node, describe));
     let lacks_logins = chosen.is_some_and(|it| !it.list.logins);
-    NodeChoice { route, key, lacks_logins, explanation: [reason].into_iter().chain(details).collect() }
+    let is_offline = chosen.is_some_and(|it| it.list.offline);
+    NodeChoice { route, key, lacks_logins, is_offline, explanation: [reason].into_iter().chain(details).collect() }
 }
 
 /// Measures whether the upstream `server` is much nearer than a node at `distance`. The server is not contacted if the

@@ -60,8 +60,9 @@ impl RelayArguments {
         let _context = runtime.enter();
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
+        let offline = if choice.is_offline { " offline" } else { "" };
         let logins = if choice.lacks_logins { " no-logins" } else { "" };
-        writeln!(io::stdout(), "{} {}{logins}", listener.local_addr()?, choice.node().unwrap_or("none"))?;
+        writeln!(io::stdout(), "{} {}{offline}{logins}", listener.local_addr()?, choice.node().unwrap_or("none"))?;
         process::close_output_and_drop_root()?;
 
         let relay = connections::Relay::new(&choice, Arc::new(move || choose_node(&source, &NodeQuery::default())));

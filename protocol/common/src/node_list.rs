@@ -59,6 +59,9 @@ pub struct NodeList {
     /// Whether the signer has a login that this client may use. The field is omitted if it is false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub logins: bool,
+    /// Whether an administrator has declared the site offline. The field is omitted if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub offline: bool,
     /// The nodes that are up, ordered by ID.
     pub nodes: Vec<ListedNode>,
 }
@@ -166,6 +169,7 @@ mod tests {
             client,
             machine: None,
             logins: false,
+            offline: false,
             nodes: vec![node; nodes],
         }
     }

@@ -38,6 +38,7 @@ pub(crate) fn list_of_single_node(address: SocketAddr, seed: u8) -> String {
         client: address.ip(),
         machine: Some(String::new()),
         logins: false,
+        offline: false,
         nodes: vec![node],
     };
     list.sign(&signing_key_from_seed(seed), None)

@@ -107,6 +107,7 @@ impl SimulatedNetwork {
             client,
             machine: None,
             logins: false,
+            offline: false,
             nodes: members.map(entry).collect(),
         };
         list.sign(&signing_key_from_seed(server.key), None)

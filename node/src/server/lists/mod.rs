@@ -123,6 +123,7 @@ pub(super) async fn serve_node_list(
                 site,
                 service.queries.site_keys(),
                 service.telemetry.machine_at(requester.address),
+                service.host_health.end_of_declared_outage().is_some(),
             )?,
         ),
         NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes())),

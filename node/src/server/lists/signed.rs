@@ -44,6 +44,7 @@ pub(super) fn render_signed_node_list(
     site: &Site,
     keys: &SiteSigningKeys,
     machine_id: Option<String>,
+    offline: bool,
 ) -> Result<String, Fault> {
     let request = NodeListRequest::parse(query)
         .ok_or_else(|| Fault::bad_request("the node list request has a malformed nonce or site key"))?;
@@ -53,8 +54,16 @@ pub(super) fn render_signed_node_list(
     let nodes = node_list_entries(site, requester.local, client);
     let machine = Some(machine_id.unwrap_or_default());
     let logins = requester.may_use_login;
-    let list =
-        NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, machine, logins, nodes };
+    let list = NodeList {
+        nonce: request.nonce,
+        key: keys.current.public_key(),
+        signer,
+        client,
+        machine,
+        logins,
+        offline,
+        nodes,
+    };
     Ok(list.sign(&keys.current, keys.former_keys_for(request.key)))
 }
 
