@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use imirror_common::node_list::{HOST_NAME_HEADER, MACHINE_PATH, machine_id_of_token};
+use imirror_common::node_list::{HOST_NAME_HEADER, MACHINE_PATH, SYSTEM_HEADER, machine_id_of_token};
 use imirror_common::site_key::SiteKey;
 use ring::hmac;
 
@@ -38,6 +38,13 @@ impl RecordedMachine {
             probes.wait(transport, deadline, |_| Ok(()));
         }
     }
+}
+
+/// Returns the header line with the name of this machine's system, which the requests of apt, pacman and apk do not reveal.
+pub(super) fn system_header() -> Option<String> {
+    let os_release = fs::read_to_string("/etc/os-release").ok()?;
+    let name = os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="))?.trim_matches(['"', '\'']);
+    name.bytes().all(|byte| matches!(byte, b' '..=b'~')).then(|| format!("{SYSTEM_HEADER}: {name}\r\n"))
 }
 
 /// Returns the header line with this machine's host name if `target` carries its token.

@@ -13,6 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
 use socket2::{Domain, Socket, Type};
 
+use super::machine::{host_name_header, system_header};
 use super::mdns;
 use super::network::LocalNetwork;
 use super::tls::{NodeTls, describe_error};
@@ -74,10 +75,9 @@ impl SocketTransport {
     /// Returns a TLS session that sends a request for `target` after its handshake.
     fn start_request(&self, address: SocketAddr, target: &str) -> io::Result<Box<ClientConnection>> {
         let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", imirror_common::build::version_with_commit());
-        let host_name = super::machine::host_name_header(target).unwrap_or_default();
+        let identity = host_name_header(target).or_else(system_header).unwrap_or_default();
         // With HTTP/1.0, the response is not chunked and ends with the connection.
-        let request =
-            format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {user_agent}\r\n{host_name}\r\n");
+        let request = format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {user_agent}\r\n{identity}\r\n");
         let mut session = self.tls.start_session()?;
         session.writer().write_all(request.as_bytes())?;
         Ok(Box::new(session))

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, V
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use imirror_common::node_list::{HOST_NAME_HEADER, machine_id_of_token};
+use imirror_common::node_list::{HOST_NAME_HEADER, SYSTEM_HEADER, machine_id_of_token};
 
 use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
@@ -325,6 +325,9 @@ impl ClientService {
         if let Some(list) = NodeListKind::from_target(target) {
             if let Some(setup) = list.infer_node_discovery_method(headers) {
                 self.telemetry.record_node_discovery_method(self.clock.now(), client.address, setup);
+            }
+            if let Some(system) = headers.get(SYSTEM_HEADER).and_then(|name| name.to_str().ok()) {
+                self.telemetry.record_stated_system(self.clock.now(), client.address, system);
             }
             let response = into_proxy_response(lists::serve_node_list(list, &requester, self).await?);
             return Ok(if may_use_login { with_logins_header(response) } else { response });

@@ -1,4 +1,4 @@
-//! Infers a client's operating system from its requests for repository metadata. The result is only displayed, and is
+//! Infers a client's operating system from its requests. The result is only displayed, and is
 //! untrusted text.
 
 /// The maximum length of a system's name, in bytes.
@@ -26,6 +26,13 @@ pub(super) enum SystemEvidence {
 }
 
 impl SystemEvidence {
+    /// Returns `None` if the name cannot be displayed.
+    pub(super) fn from_release_name(name: String) -> Option<Self> {
+        let is_displayable =
+            (1..=SYSTEM_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+        is_displayable.then_some(Self::Release(name))
+    }
+
     /// Returns the name of a system that was `known` before this evidence. A name never replaces a more precise one.
     pub(super) fn refine(self, known: Option<String>) -> String {
         let is_package_manager = |name: &str| PACKAGE_MANAGERS.iter().any(|(_, manager)| *manager == name);
@@ -49,11 +56,8 @@ pub(super) fn infer_system(user_agent: &str, url: &str) -> Option<SystemEvidence
             .map(|(name, _)| name.replace('-', " ")),
         _ => None,
     };
-    let is_displayable = |name: &String| {
-        (1..=SYSTEM_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b' '..=b'~'))
-    };
-    if let Some(release) = release.filter(is_displayable) {
-        return Some(SystemEvidence::Release(release));
+    if let Some(release) = release.and_then(SystemEvidence::from_release_name) {
+        return Some(release);
     }
     Some(
         distribution_of_apt_repository(url)

@@ -345,6 +345,13 @@ impl Telemetry {
         }
     }
 
+    /// Records the name that a client has stated for its system.
+    pub fn record_stated_system(&self, now: Timestamp, client: IpAddr, name: &str) {
+        if let Some(evidence) = client_system::SystemEvidence::from_release_name(name.to_owned()) {
+            self.savings.record_client_system(now, client, evidence);
+        }
+    }
+
     /// Adds an error to a client's recent activity. The arguments are described in [`status::ClientError`].
     pub fn record_client_error(&self, now: Timestamp, client: IpAddr, server: Option<String>, cause: &str) {
         self.savings.record_client_error(now, client, server, cause);

@@ -18,6 +18,8 @@ pub const FIXED_LIST_QUERY: &str = "fixed-list";
 pub const MACHINE_PATH: &str = "/-/machine";
 /// The header in which a request for [`MACHINE_PATH`] states the host name of the client.
 pub const HOST_NAME_HEADER: &str = "imirror-host-name";
+/// The header in which a request for the node list states the client's system, as `PRETTY_NAME` in `/etc/os-release`.
+pub const SYSTEM_HEADER: &str = "imirror-system";
 /// The start of the `User-Agent` header of the client program. Its version follows.
 pub const CLIENT_USER_AGENT_PREFIX: &str = "imirror-client/";
 /// The maximum number of nodes in the signed node list that clients receive.

@@ -97,7 +97,7 @@ fn setup_causes_no_errors_and_a_switch_to_a_fixed_list_is_shown_at_once() {
         client.run_in_network_namespace(|| machine.sh(&setup));
         node.wait_for(|| client_statistics(&node, client)["follows_site"] == follows_site);
     }
-    assert_eq!(client_statistics(&node, client)["system"], "apt");
+    assert!(client_statistics(&node, client)["system"].as_str().unwrap().starts_with("Debian GNU/Linux "));
     assert_eq!(node.status()["traffic"]["errors"], 0);
 }
 
