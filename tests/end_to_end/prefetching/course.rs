@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine};
+use imirror_tests::machine::LOCAL_BINARY;
 use imirror_tests::metadata::metalink_page;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, run_prefetch_command};
@@ -39,7 +40,7 @@ fn new_client(system: ClientDistribution, [deb, rpm]: &[Origin; 2], node: &Node)
     let client = ClientMachine::with_distribution(system, &files);
     client.sh(&format!(
         "rm -f /etc/dnf/libdnf5-plugins/local.conf
-         curl -fsS http://{0}/-/setup | sh -s -- --no-binary --node {0} --family apt --family dnf",
+         curl -fsS http://{0}/-/setup | sh -s -- --binary {LOCAL_BINARY} --node {0} --family apt --family dnf",
         node.address()
     ));
     client
