@@ -40,8 +40,6 @@ jobs:
         with:
           name: dist
           path: dist
-      # The node serves this binary to Alpine.
-      - run: sudo install -D -t /usr/lib/imirror dist/imirror-x86_64_musl
       - run: tests/real-mirrors --binary dist/imirror-x86_64 --out real-mirrors --allow-inconclusive "$IMAGES"
         env:
           IMAGES: ${{ inputs.allow-inconclusive }}

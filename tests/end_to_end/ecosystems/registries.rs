@@ -1,11 +1,11 @@
 //! Tests the node as a mirror of container registries that require tokens, redirect, limit rates and misbehave, and
 //! with a real podman.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use imirror_tests::http::{Connection, Response};
+use imirror_tests::http::Response;
 use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
@@ -352,13 +352,13 @@ fn paged_tag_list_is_complete_when_its_links_are_followed() {
     assert_eq!((&*tags(&second), second.header("link")), (r#"["c"]"#, None));
 }
 
-/// podman tries TLS before it tries plain HTTP.
+/// podman tries TLS before it tries plain HTTP, and does not verify the certificate of an insecure registry.
 #[test]
-fn tls_handshake_on_the_plain_port_is_refused_at_once() {
+fn registry_responds_over_tls_too() {
     let node = Node::start(&[], "");
-    let mut connection = Connection::from_stream(TcpStream::connect(node.address()).unwrap());
-    connection.send("\u{16}\u{3}\u{1}\u{1}\u{0}\u{1}");
-    assert!(connection.read(1_000_000).starts_with(b"HTTP/1.1 400"), "the node responds and closes the connection");
+    let mut curl = Command::new("curl");
+    curl.args(["-qsk", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}"]);
+    assert_eq!(imirror_tests::run_command(curl.arg(format!("https://{}/v2/", node.address()))), "200");
 }
 
 /// Returns an image layer: an archive that contains one file.

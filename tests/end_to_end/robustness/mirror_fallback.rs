@@ -192,7 +192,10 @@ fn pacman_without_a_hook_gets_a_stale_database_only_if_the_administrator_chooses
     for _ in 0..2 {
         let error = node.get_with_headers(&mirrors[0].url(DATABASE_PATH), &[PACMAN]);
         let text = String::from_utf8(error.body).unwrap();
-        assert!(error.status == 502 && text.contains("always_serve_stale") && text.contains("/-/setup"), "{text}");
+        assert!(
+            error.status == 502 && text.contains("always_serve_stale") && text.contains("the setup command"),
+            "{text}"
+        );
     }
 
     node.stop();
