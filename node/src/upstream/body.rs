@@ -70,6 +70,12 @@ impl BodySource {
     }
 }
 
+/// A body that is dropped after this much silence counts as stalled. Its reader has given up before the stall timeout.
+const SILENCE_OF_ABANDONED_BODY: Duration = Duration::from_secs(5);
+
+/// Receives `None` for a complete body, and otherwise the fault that has ended it.
+type EndObserver = Box<dyn FnOnce(Option<Fault>) + Send + Sync>;
+
 /// A streaming response body. Dropping it before the end closes its connection or resets its stream.
 pub struct UpstreamBody {
     /// Body bytes that were read ahead and have not been returned to the caller yet.
@@ -94,6 +100,21 @@ pub struct UpstreamBody {
     fault: Option<Fault>,
     /// The delay that the upstream rate limit imposes before the next read.
     pause: Option<Pin<Box<Sleep>>>,
+    end_observer: Option<EndObserver>,
+}
+
+impl Drop for UpstreamBody {
+    fn drop(&mut self) {
+        if self.is_waiting
+            && let Some(observe) = self.end_observer.take()
+        {
+            let silence = (Instant::now() + self.stall_timeout).saturating_duration_since(self.deadline.deadline());
+            if silence >= SILENCE_OF_ABANDONED_BODY {
+                let waited_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
+                observe(Some(Fault::new(Cause::Stalled { host: self.host.clone(), waited_ms })));
+            }
+        }
+    }
 }
 
 impl UpstreamBody {
@@ -127,6 +148,7 @@ impl UpstreamBody {
             is_waiting: false,
             fault: None,
             pause: None,
+            end_observer: None,
         };
         body.report_bytes(0);
         body.finish_if_complete();
@@ -142,6 +164,20 @@ impl UpstreamBody {
         let unlimited = Arc::new(RateLimiter::new(None));
         let stall_timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS.stall;
         Self::new(source, headers, Vec::new(), host.into(), unlimited, stall_timeout)
+    }
+
+    /// Calls `observer` when the body has arrived or failed, but not if its reader merely loses interest.
+    pub(super) fn observe_end(&mut self, observer: EndObserver) {
+        self.end_observer = Some(observer);
+        if !self.source.needs_connection() {
+            self.report_end();
+        }
+    }
+
+    fn report_end(&mut self) {
+        if let Some(observe) = self.end_observer.take() {
+            observe(self.fault.clone());
+        }
     }
 
     /// Returns whether the bytes are [assembled](Self::assembled), and so do not measure upstream's traffic.
@@ -319,7 +355,9 @@ impl UpstreamBody {
         }
         self.source = BodySource::Ended;
         self.tickets.clear();
-        self.fault.insert(Fault::new(cause)).clone()
+        let fault = self.fault.insert(Fault::new(cause)).clone();
+        self.report_end();
+        fault
     }
 
     /// Returns the number of bytes that the transport has yet to deliver, if that number is known.
@@ -350,6 +388,7 @@ impl UpstreamBody {
             _ => {}
         }
         self.tickets.clear();
+        self.report_end();
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests that a failing mirror raises an alarm with the right advice, and that the alarm ends with its cause.
 
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, send_get_without_reading};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::run_command;
 
@@ -25,6 +25,22 @@ fn mirror_that_responds_only_with_errors_is_an_alarm_until_its_next_success() {
 
     assert_eq!(get(3, Misbehaviour::None), 200);
     assert!(!status(&node).contains("UNREACHABLE"), "{}", status(&node));
+}
+
+#[test]
+fn one_busy_file_is_no_alarm_but_several_interrupted_downloads_are() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    origin.put("/pool/busy_1_all.deb", Page::new(vec![1; 100]).with_status(503).with_header("Retry-After: 300"));
+    (0..4).for_each(|_| assert_eq!(node.get(&origin.url("/pool/busy_1_all.deb")).status, 503));
+    assert!(!status(&node).contains("UNREACHABLE"), "{}", status(&node));
+
+    for name in ["a", "b"] {
+        let path = format!("/pool/{name}_1_all.deb");
+        origin.put(&path, Page::new(vec![1; 100_000]).with_misbehaviour(Misbehaviour::CutAt(50_000, usize::MAX)));
+        send_get_without_reading(&node, &origin.url(&path)).read(200_000);
+    }
+    assert!(status(&node).contains("the download was interrupted"), "{}", status(&node));
 }
 
 #[test]

@@ -110,7 +110,10 @@ impl OutageCause {
             Self::ParentProxy
         } else if reason.starts_with(Health::UNTRUSTED_CERTIFICATE) {
             Self::Certificate
-        } else if reason.starts_with(&ClientError::describe_cause_label("status")) {
+        } else if ["status", "truncated", "malformed"]
+            .into_iter()
+            .any(|it| reason.starts_with(&ClientError::describe_cause_label(it)))
+        {
             Self::BusyHost
         } else {
             Self::NoConnection

@@ -21,10 +21,10 @@ use super::limits::dispatch::HostLimits;
 use super::redirect::{self, ReleaseRedirects};
 use super::request::{OutgoingRequest, Request, Sender, UpstreamResponse};
 use super::transport::HttpTransport;
-use crate::content::is_same_origin;
+use crate::content::{Url, is_same_origin};
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
-use crate::rules::access::Referral;
+use crate::rules::access::{AccessRequest, Referral};
 use registries::RegistryClient;
 use repetition::send_with_repetition;
 
@@ -148,7 +148,7 @@ impl UpstreamClient {
         let is_own_request = sender == Sender::Node;
         // The host may refuse a second attempt only because it is serving the first.
         let records_failure = !request.requester.is_second_attempt();
-        let result = if request.is_repeated_after_error && records_failure {
+        let mut result = if request.is_repeated_after_error && records_failure {
             send_with_repetition(&self.host_health, &self.clock, request, |request| self.send_once(request, sender))
                 .await
         } else {
@@ -157,8 +157,8 @@ impl UpstreamClient {
         if !records_failure && !result.as_ref().is_ok_and(|response| response.status.as_u16() < 400) {
             return result;
         }
-        if is_own_request && let Ok(response) = &result {
-            self.host_health.record_download_status(&url, response);
+        if is_own_request {
+            self.record_download(&url, access.facts(), &mut result);
         }
         match &result {
             Ok(response) if is_own_request || !is_overload_status(response.status) => {
@@ -180,6 +180,23 @@ impl UpstreamClient {
             self.transport.exchange(&request, body).await?
         };
         self.transport.validate(request, exchange).await
+    }
+
+    /// Tells the health report how a download ends. Its headers alone prove no success.
+    fn record_download(&self, url: &Url, access: &AccessRequest, result: &mut Result<UpstreamResponse, Fault>) {
+        match result {
+            Ok(response) => {
+                self.host_health.record_download_status(url, response);
+                if response.status.is_success() || response.status == http::StatusCode::NOT_MODIFIED {
+                    let (host_health, url) = (self.host_health.clone(), url.clone());
+                    response.body.observe_end(Box::new(move |fault| host_health.record_end_of_download(&url, fault)));
+                }
+            }
+            Err(fault) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Malformed { .. }) => {
+                self.host_health.record_closed_connection(url, access, fault);
+            }
+            Err(_) => {}
+        }
     }
 
     /// A silent host would otherwise be noticed only at the request's timeout, which most clients do not wait for.

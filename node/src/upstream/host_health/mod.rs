@@ -123,9 +123,7 @@ impl HostHealth {
         }
         let server = host_and_port(url);
         self.mirror_records.end_silence(&server);
-        if !response.status.is_server_error() {
-            self.failing_servers.record_success(&server);
-        }
+        self.failing_servers.end_silence(&server);
         self.stale_period.record_response(&server, &response.via, response.status);
         let key = (HealthRecordScope::Url, url.to_string());
         match parse_retry_after(&response.headers, self.clock.now(), HONOURED_RETRY_AFTER_MAX) {
@@ -172,15 +170,28 @@ impl HostHealth {
     /// Records whether a download has failed. A 4xx status for an optional file shows nothing about the server.
     pub(super) fn record_download_status(&self, url: &Url, response: &UpstreamResponse) {
         let key = (HealthRecordScope::ServerError, host_and_port(url));
+        let fault = || Fault::from_http_status(url.host(), response.status, &response.headers);
+        if response.status.is_server_error() || is_overload_status(response.status) {
+            self.record_end_of_download(url, Some(fault()));
+        }
         if response.status.is_server_error() || is_refusal_of_required_file(url, response.status) {
-            let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
-            if response.status.is_server_error() {
-                self.failing_servers.record_failure(key.1.clone(), fault.clone(), self.clock.now());
-            }
-            self.records.insert(key, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
+            self.records.insert(key, ServerHealth::Fault(fault()), HEALTH_RECORD_TTL);
         } else if !response.status.is_client_error() {
             self.records.remove(&key);
         }
+    }
+
+    pub(super) fn record_end_of_download(&self, url: &Url, fault: Option<Fault>) {
+        match fault {
+            Some(fault) => self.failing_servers.record_failure(url, fault, self.clock.now()),
+            None => self.failing_servers.record_success(url),
+        }
+    }
+
+    /// Records that a server has accepted a request, and has sent no valid response.
+    pub(super) fn record_closed_connection(&self, url: &Url, access: &AccessRequest, fault: &Fault) {
+        self.public_servers.record(url, access);
+        self.record_end_of_download(url, Some(fault.clone()));
     }
 
     /// Records that a download has had no response for `waited`, unless its server has responded to another meanwhile.
@@ -192,14 +203,17 @@ impl HostHealth {
         self.public_servers.record(url, access);
         let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
         let fault = Fault::new(Cause::NoResponse { host: url.host().into(), waited_ms });
-        self.failing_servers.record_failure(host_and_port(url), fault, now);
+        self.failing_servers.record_failure(url, fault, now);
     }
 
     /// Returns whether another server has responded since `server` (`HOST:PORT`) went down.
     pub fn has_other_server_responded_during_outage(&self, server: &str) -> bool {
-        let Some(outage) = self.records.get(&(HealthRecordScope::Host, server.into())) else { return false };
-        matches!(outage.health, ServerHealth::Fault(_))
-            && self.records.has_server_responded_after(outage.since, |other| self.public_servers.contains(other))
+        let outage = self.records.get(&(HealthRecordScope::Host, server.into()));
+        let down_since = outage.filter(|it| matches!(it.health, ServerHealth::Fault(_))).map(|it| it.since);
+        down_since.or_else(|| self.failing_servers.silent_since(server)).is_some_and(|since| {
+            self.records
+                .has_server_responded_after(since, |other| other != server && self.public_servers.contains(other))
+        })
     }
 
     pub(crate) fn set_declared_outage(&self, declaration: Declaration) {
@@ -331,11 +345,12 @@ impl HostHealth {
         outages.retain(|(host, _)| {
             host.starts_with(PARENT_PROXY_KEY_PREFIX) || (self.public_servers.contains(host) && is_relevant(host))
         });
-        outages.extend(
-            self.records.list_unexpired_faults(|scope| {
-                !matches!(scope, Host | BlockPage | Address | ServerError | WrongContent)
-            }),
-        );
+        outages.extend(self.records.list_unexpired_faults(|scope| {
+            !matches!(scope, Host | BlockPage | Address | ServerError | WrongContent | HealthRecordScope::Url)
+        }));
+        // The pause of a whole repository is an outage, but that of one file is not.
+        let paused = self.records.list_unexpired_faults(|scope| matches!(scope, HealthRecordScope::Url));
+        outages.extend(paused.into_iter().filter(|(url, _)| url.ends_with('/')));
         outages
     }
 
