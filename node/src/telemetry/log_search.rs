@@ -1,8 +1,9 @@
 //! Searches the access log for past requests by parsing the lines that the `format` module writes.
 
-use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Seek, SeekFrom};
+use std::io;
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use serde_json::Value;
@@ -21,6 +22,8 @@ const SEARCH_RESULTS_MAX: usize = 200;
 /// Lines with more bytes than this are skipped, because the node does not write such long lines.
 const LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 
+const BLOCK_BYTES: u64 = 256 * 1024;
+
 /// Returns the most recent requests whose log line contains `substring` in any letter case and that satisfy
 /// `is_match`, newest first. `files` must be ordered from oldest to newest. Stops early once `should_stop`
 /// returns true. Blocks on the disk.
@@ -30,32 +33,42 @@ pub(super) fn search(
     is_match: impl Fn(&LoggedRequest) -> bool,
     should_stop: impl Fn() -> bool,
 ) -> Vec<LoggedRequest> {
-    let mut found = VecDeque::new();
+    let mut found = Vec::new();
     let substring = substring.to_ascii_lowercase();
-    for file in files {
+    for file in files.iter().rev() {
         // Errors are ignored, because the rotated file may not exist.
-        let _ = for_each_recent_line(file, &should_stop, |line| {
-            let request = Some(line).filter(|line| line.to_ascii_lowercase().contains(&substring)).and_then(parse_line);
-            if let Some(request) = request.filter(&is_match) {
-                found.push_front(request);
-                found.truncate(SEARCH_RESULTS_MAX);
+        let _ = visit_lines_backwards(file, |line| {
+            if found.len() == SEARCH_RESULTS_MAX || should_stop() {
+                return ControlFlow::Break(());
             }
+            let request = Some(line).filter(|line| line.to_ascii_lowercase().contains(&substring)).and_then(parse_line);
+            found.extend(request.filter(&is_match));
+            ControlFlow::Continue(())
         });
     }
-    found.into()
+    found
 }
 
-fn for_each_recent_line(path: &Path, should_stop: impl Fn() -> bool, mut visit: impl FnMut(&str)) -> io::Result<()> {
-    let mut file = File::open(path)?;
-    let len = file.metadata()?.len();
-    file.seek(SeekFrom::Start(len.saturating_sub(SEARCHED_BYTES_PER_FILE)))?;
-    let mut reader = BufReader::new(file);
-    let mut line = Vec::new();
-    while !should_stop() && reader.read_until(b'\n', &mut line)? > 0 {
-        if let Some(line) = std::str::from_utf8(&line).ok().filter(|line| line.len() <= LOG_LINE_BYTES_MAX) {
-            visit(line);
+fn visit_lines_backwards(path: &Path, mut visit: impl FnMut(&str) -> ControlFlow<()>) -> io::Result<()> {
+    let file = File::open(path)?;
+    let mut end = file.metadata()?.len();
+    let first = end.saturating_sub(SEARCHED_BYTES_PER_FILE);
+    let mut line_end = Vec::new();
+    while end > first {
+        let start = end.saturating_sub(BLOCK_BYTES).max(first);
+        let mut block = vec![0; (end - start) as usize];
+        file.read_exact_at(&mut block, start)?;
+        block.append(&mut line_end);
+        let mut lines = block.split(|byte| *byte == b'\n');
+        if start > 0 {
+            // The first line begins in the previous block.
+            line_end.extend(lines.next().unwrap_or_default().iter().take(LOG_LINE_BYTES_MAX + 1));
         }
-        line.clear();
+        let lines = lines.rev().filter(|line| line.len() <= LOG_LINE_BYTES_MAX);
+        if lines.filter_map(|line| std::str::from_utf8(line).ok()).try_for_each(&mut visit).is_break() {
+            break;
+        }
+        end = start;
     }
     Ok(())
 }
@@ -143,6 +156,20 @@ mod tests {
     use crate::config;
     use crate::telemetry::{AccessRecord, RequestedContentKind, format};
     use std::time::Duration;
+
+    #[test]
+    fn every_line_is_visited_once_in_reverse_order_across_blocks() {
+        let lines = Vec::from_iter((0..9000).map(|number| format!("{number}{}", "x".repeat(number % 199))));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, lines.join("\n")).unwrap();
+        let mut visited = Vec::new();
+        let visit = |line: &str| {
+            visited.push(line.to_owned());
+            ControlFlow::Continue(())
+        };
+        visit_lines_backwards(file.path(), visit).unwrap();
+        assert!(visited.iter().rev().eq(&lines));
+    }
 
     fn example_record(url: &str, outcome: Outcome, from: Option<&'static str>) -> AccessRecord<'static> {
         AccessRecord {
