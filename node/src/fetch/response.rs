@@ -476,7 +476,9 @@ impl ResponseEvaluator {
                 return FetchOutcome::Stale(fault);
             }
             if results.not_found_count > 0 {
-                return FetchOutcome::Stale(Fault::internal("the mirror has deleted it, but recent metadata lists it"));
+                return FetchOutcome::Stale(Fault::internal(
+                    "the mirror has deleted it, but a recent version of the metadata listed it",
+                ));
             }
         }
         // The checksums from top-level metadata can outlast its cached copy.

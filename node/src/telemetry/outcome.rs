@@ -84,7 +84,7 @@ impl Outcome {
             Self::Collapsed => "shared a download in progress for another client",
             Self::RefreshUnmodified => "served from this node after revalidation",
             Self::RefreshModified => "downloaded a new version from upstream",
-            Self::Stale => "served a stale copy from this node because upstream did not respond",
+            Self::Stale => "served a stale copy from this node because upstream did not confirm it",
             Self::Tunnel => "tunnelled and not cached",
             Self::Pass => "passed through from upstream and not cached",
             Self::Denied => "refused",

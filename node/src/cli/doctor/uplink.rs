@@ -77,7 +77,7 @@ fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck, has_uplink: boo
             "downloads",
             format!("this node cannot reach the site's repositories: {reason}"),
             if has_uplink {
-                "Check this machine's uplink and firewall. If it needs a proxy, run `sudo imirror install --proxy URL`."
+                "Unless the mirror itself is failing, check this machine's uplink and firewall. If it needs a proxy, run `sudo imirror install --proxy URL`."
             } else {
                 "Check that the site has a running server with an uplink. Until then, this node serves only cached files."
             },

@@ -194,11 +194,20 @@
     }
   };
 
+  // A node that has too many event streams refuses further ones, but still responds.
+  const checkNode = () => {
+    const lastUpdate = updatedAt;
+    fetch("/-/assets/icon.svg", { cache: "no-store", signal: AbortSignal.timeout(2000) }).then(
+      () => updatedAt === lastUpdate && tellState("Disconnected, retrying", "off"),
+      () => updatedAt === lastUpdate && showLoss(),
+    );
+  };
+
   // A connection to a machine that has lost power never fails, so a silent one is replaced.
   const awaitEvent = () => {
     clearTimeout(retry);
     retry = setTimeout(() => {
-      showLoss();
+      checkNode();
       listen();
     }, SILENCE_MS);
   };
@@ -224,7 +233,7 @@
       tellState("Live", "on");
       awaitEvent();
     };
-    source.onerror = showLoss;
+    source.onerror = checkNode;
   };
 
   if (live) {

@@ -10,7 +10,7 @@ use super::markup::{
 };
 use super::savings::{TrafficRow, with_remainder_and_total_rows};
 use super::slowness::{slow_client_table, slow_download_table};
-use super::table::Column::{Minor, MinorText, Number, Prose, Terminal, Text};
+use super::table::Column::{Minor, MinorProse, MinorText, Number, Prose, Terminal, Text};
 use super::table::text::truncate;
 use super::table::{Cell, Severity, SortingOnNode, TABLE_ROWS_MAX, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot, render_page, render_section};
@@ -191,7 +191,7 @@ pub fn client_table(status: &Status, clients: &[ClientWithLastNode], newest_vers
         Minor("Saved"),
         Minor("Share saved"),
         Number("Last seen"),
-        MinorText("System"),
+        MinorProse("System"),
         MinorText("Setup"),
         MinorText("Version"),
         MinorText("Last node").shown_if(status.has_peers()),

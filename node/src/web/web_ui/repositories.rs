@@ -43,10 +43,10 @@ pub fn repository_table(snapshot: &SiteSnapshot<'_>) -> Table {
         ]
     };
     let repos = snapshot.status.site_repos();
-    let cached = Number("Cached").shown_if(snapshot.repository_sizes.is_some());
+    let cached = Minor("Cached").shown_if(snapshot.repository_sizes.is_some());
     let upstream = MinorProse("Upstream").shown_if(repos.iter().any(|repo| describe_upstreams(repo).is_some()));
     let columns =
-        [Text("Repository"), Text("State"), cached, Minor("Saved"), Minor("Published"), Minor("Packages"), upstream];
+        [Text("Repository"), Text("State"), cached, Number("Saved"), Minor("Published"), Minor("Packages"), upstream];
     Table::new("Repositories", &columns, repos.iter().map(row))
 }
 
@@ -90,6 +90,7 @@ fn state_cell(snapshot: &SiteSnapshot<'_>, repo: &RepositoryStatus, is_unused: b
         RepositoryState::Unreachable => Cell::badge("unreachable", Severity::Warning),
         RepositoryState::MirrorDown => Cell::badge("mirror down", Severity::Plain),
         RepositoryState::Working if is_unused => Cell::badge("unused", Severity::Plain),
+        RepositoryState::Working if snapshot.status.offline.is_some() => Cell::badge("offline", Severity::Plain),
         RepositoryState::Working => Cell::badge("working", Severity::Good),
     }
 }
