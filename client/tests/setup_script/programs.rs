@@ -446,7 +446,7 @@ fn dnf_hook_waits_only_once_for_a_silent_mirror_list() {
          print_response() {{ timeout 30 cat pipe >&2 || echo alone >&2; }}
          exec_curl() {{ timeout 30 sh -c 'echo together >pipe'; false; }}
          node_reaches() {{ false; }}
-         HERE=. node=node:1 list=http://example.org/list; map_list || echo unchanged",
+         HERE=. node=node:1 offline_node=-node:1 list=http://example.org/list; map_list || echo unchanged",
         installable_script_text("client.sh"),
         read_script_sources()["dnf/mirror_list.sh"],
         directory.path().display()
