@@ -254,7 +254,9 @@ fi 2>/dev/null
 # libzypp only logs a plugin's standard error, so write warnings to that of zypper. They wait in a file if the caller is
 # the wrapper, which is a shell like this program and hides its errors.
 if [ -e "$work/warnings" ] && [ "$(readlink "/proc/$PPID/exe")" != "$(readlink "/proc/$$/exe")" ]; then
-  { cat "$work/warnings" >>"/proc/$PPID/fd/2" && rm "$work/warnings"; } 2>/dev/null
+  # zypper would overwrite text that is appended to its log file. See `forward_warnings` in the wrapper.
+  if [ -e "$work/logged-warnings" ]; then target=$work/logged-warnings; else target=/proc/$PPID/fd/2; fi
+  { cat "$work/warnings" >>"$target" && rm "$work/warnings"; } 2>/dev/null
 fi
 [ -z "${IMIRROR_CHECK:-}" ] || printf '%s\n' "$why" >&2
 print_result

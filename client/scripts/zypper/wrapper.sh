@@ -183,6 +183,15 @@ drop_unchecked_copies() {
   rm -f "$cache/$UNCHECKED_COPIES_FILE"
 } 2>/dev/null
 
+# If standard error is a regular file, starts a process that copies the resolver's warnings to it. Unlike the resolver, that
+# process shares zypper's position in the file.
+# Reads $work.
+forward_warnings() {
+  if [ -f "/proc/$$/fd/2" ] && true >"$work/logged-warnings"; then
+    tail -s 0.1 --pid=$$ -n +1 -f "$work/logged-warnings" >&2 2>/dev/null </dev/null &
+  fi
+}
+
 find_program zypper
 parse_arguments
 case $1 in
@@ -216,6 +225,7 @@ if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$H
     patch-check | pchk) true >"$work/checks-for-updates" && drop_unchecked_copies ;;
     dist-upgrade | dup) true >"$work/may-downgrade" && drop_unchecked_copies ;;
   esac
+  forward_warnings
   if ! copy_settings; then
     remove_copies
   elif [ -n "$root" ]; then

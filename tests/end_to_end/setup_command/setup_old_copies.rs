@@ -47,6 +47,16 @@ fn old_copy_never_replaces_newer_metadata() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn zypper_does_not_overwrite_the_warning_in_its_log_file() {
+    let lab = HooksFixture::new("dash");
+    let (command, path) = REFRESH_COMMANDS[2];
+    refresh_and_break_mirror(&lab, command, path);
+    lab.client.sh("rm -rf /var/cache/zypp; zypper -n --no-gpg-checks download imirror-hello >/log 2>&1");
+    lab.node.wait_for(|| lab.client.sh("cat /log").contains(STALE_WARNING));
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apk_compares_the_times_inside_its_own_index_and_the_old_copy() {
     let lab = HooksFixture::new("dash");
     let (command, path) = REFRESH_COMMANDS[4];
