@@ -47,6 +47,12 @@ sub look_up_host {
   my $path = "$RUN/dns-$host";
   my $recorded = -e $path && -M $path < (-M '/etc/resolv.conf' // 0) ? read_file($path) =~ s/\n//r : q{};
   my $addresses = $recorded =~ s/\Asilent //r;
+  if ($is_declared_offline) {
+    # Only a name server within the site can respond, and it does so at once.
+    local $ENV{PATH} = '/usr/bin:/bin';
+    my %found = map { $_ => 1 } run_probe(sub { exec qw(timeout 0.1 getent ahosts), $host }) =~ /^(?:::ffff:)?([^\s%]+)/gm;
+    return %found ? select_addresses($host, sort keys %found) : $addresses;
+  }
   $is_lookup_silent{$host} = $addresses ne $recorded && is_still_silent($host, $path);
   return $addresses if $is_lookup_silent{$host};
 

@@ -22,6 +22,7 @@ sub choose_node {
   my @options = ('--owner', $$);
   push @options, '--server', "$scheme://$server" if $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK};
   my $output = run_probe(sub { exec "$HERE/imirror", qw(client relay), @options }, $CHOOSE_TIMEOUT);
+  $is_declared_offline = $output =~ /\S \S+ offline\b/;
   $lacks_logins = $output =~ / no-logins$/;
   return $output =~ /\A(127[.]0[.]0[.]1:\d+) ([\w.:\[\]-]+)/a;
 }

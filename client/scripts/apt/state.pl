@@ -67,6 +67,9 @@ my %has_failed_on_node;
 # Whether the node's response to `choose_node` has shown that it has no login for this machine.
 my $lacks_logins;
 
+# Whether the relay has reported that the site is declared offline.
+my $is_declared_offline;
+
 # Whether a request for a private file has timed out on the node. Each further one would wait as long.
 my $has_node_login_timed_out;
 

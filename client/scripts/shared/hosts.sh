@@ -86,7 +86,7 @@ print_lookups() { # HOST…
 }
 
 # Prints a host's line for $dns_results, and updates the host's file.
-# Reads $node, $RUN. Sets the variables of `query_resolver`.
+# Reads $node, $offline_node, $RUN. Sets the variables of `query_resolver`.
 print_addresses_to_compare() { # HOST
   # shellcheck disable=SC3067 # Every supported shell has -O.
   if [ -w "${RUN%/*}" ]; then
@@ -101,7 +101,10 @@ print_addresses_to_compare() { # HOST
   [ ! "$record" -nt "$RESOLVER_FILE" ] || IFS= read -r recorded <"$record"
   addresses=${recorded#silent }
 
-  if [ "$addresses" = "$recorded" ] || ! is_still_silent "$1" "$record"; then
+  if [ "${offline_node:-}" = "+$node" ]; then
+    # Only a name server within the site can respond, and it does so at once.
+    query_resolver "$1" timeout 0.1
+  elif [ "$addresses" = "$recorded" ] || ! is_still_silent "$1" "$record"; then
     query_resolver "$1"
     if [ "$silence$addresses" != "$recorded" ]; then
       [ -d "${record%/*}" ] || mkdir "${record%/*}"
@@ -122,11 +125,11 @@ is_still_silent() { # HOST FILE
 # Looks up a host with the system's resolver, which applies this machine's search domains. getent has one exit status for
 # all failures, so the duration tells a timeout from a refusal.
 # Reads $node. Sets $addresses if the lookup succeeds, $silence to `silent ` after a timeout, and the environment.
-query_resolver() { # HOST
+query_resolver() { # HOST [WRAPPER…]
   silence=''
   ! is_left_to_proxy "$1" || export RES_OPTIONS="${RES_OPTIONS:-} timeout:1 attempts:2"
   read_uptime && lookup_began_at=$uptime
-  if ! dns_response=$(exec getent ahosts "$1"); then
+  if ! dns_response=$(name=$1 && shift && exec "$@" getent ahosts "$name"); then
     read_uptime
     [ $((uptime - lookup_began_at)) -lt 2 ] || silence='silent '
     return 0

@@ -33,12 +33,12 @@ find_node_for_run() { # [URL]
   read_saved_node || { [ ! -e "$work/gone" ] && find_node "$@" && save_node; } || { true >"$work/gone" && return 1; }
 } 2>/dev/null 7>>"$work/choosing"
 
-# Reads $work. Sets $node, $probed_at, $node_name, $is_relayed.
+# Reads $work. Sets $node, $probed_at, $node_name, $is_relayed, $offline_node.
 read_saved_node() {
-  read -r node probed_at node_name is_relayed <"$work/node"
+  read -r node probed_at node_name is_relayed offline_node <"$work/node"
 } 2>/dev/null
 
 # Reads $work and the variables of `find_node`.
 save_node() {
-  read_uptime && printf '%s\n' "$node $uptime $node_name $is_relayed" >"$work/node.$$" && mv "$work/node.$$" "$work/node"
+  read_uptime && printf '%s\n' "$node $uptime $node_name $is_relayed ${is_relayed:+$offline_node}" >"$work/node.$$" && mv "$work/node.$$" "$work/node"
 }

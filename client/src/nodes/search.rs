@@ -165,7 +165,9 @@ fn decide_and_explain_route(
 ) -> NodeChoice {
     // A long round trip to a node in this machine's subnet means that the node is busy, not that it is far away.
     let is_in_own_subnet = chosen.is_some_and(|chosen| snapshot.network.is_in_own_subnet(chosen.address.ip()));
-    let server = if is_in_own_subnet { None } else { query.server.as_deref().and_then(HostPort::from_url) };
+    let is_offline = chosen.is_some_and(|it| it.list.offline);
+    let server =
+        if is_in_own_subnet || is_offline { None } else { query.server.as_deref().and_then(HostPort::from_url) };
     let (route, reason) = match (chosen, server) {
         (None, _) => {
             (DownloadRoute::NoNode, "Downloads bypass the cache, because no node of the site responds.".to_owned())
@@ -197,7 +199,6 @@ fn decide_and_explain_route(
     let has_chosen_node = matches!(route, DownloadRoute::Node(_));
     let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(has_chosen_node, describe));
     let lacks_logins = chosen.is_some_and(|it| !it.list.logins);
-    let is_offline = chosen.is_some_and(|it| it.list.offline);
     NodeChoice { route, key, lacks_logins, is_offline, explanation: [reason].into_iter().chain(details).collect() }
 }
 
