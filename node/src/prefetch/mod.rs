@@ -460,8 +460,13 @@ impl Prefetcher {
         let now = self.0.clock.now();
         let bytes_max = self.0.store.usage().limit_bytes / 100 * PREFETCH_CACHE_PERCENT_MAX;
         run_planning(move || {
-            let options =
-                PlanOptions { requests: &requests, popular_max: POPULAR_PACKAGES_MAX, listed: &listed, bytes_max };
+            let options = PlanOptions {
+                requests: &requests,
+                popular_max: POPULAR_PACKAGES_MAX,
+                listed: &listed,
+                is_for_outage: false,
+                bytes_max,
+            };
             plan::plan_prefetch(&views, options, now)
         })
         .await
@@ -508,7 +513,10 @@ impl Prefetcher {
                     continue;
                 }
                 self.set_item_state(index, PrefetchItemState::Fetching);
-                let fetched = self.fetch_unless_cached(&file).await;
+                // A new plan can interrupt this loop. The download then continues, and must still be counted.
+                let (this, planned) = (self.clone(), file.clone());
+                let fetched = tasks::spawn("prefetch a file", async move { this.fetch_unless_cached(&planned).await });
+                let fetched = fetched.await.unwrap_or_else(|_| Err(Fault::internal("the download was interrupted")));
                 self.set_item_state(index, match fetched {
                     Ok(()) => PrefetchItemState::Present,
                     Err(fault) => {

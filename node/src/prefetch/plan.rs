@@ -36,6 +36,8 @@ pub struct PlanOptions<'w> {
     pub popular_max: usize,
     /// The package names and patterns from `prepopulate`.
     pub listed: &'w [String],
+    /// Whether to plan each repository's own version of those packages, because a client cannot download a missing one.
+    pub is_for_outage: bool,
     /// The maximum total size of the planned files, in bytes.
     pub bytes_max: u64,
 }
@@ -87,7 +89,7 @@ pub(super) fn is_repository_in_use(view: &RepositoryView, now: Timestamp) -> boo
 pub fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, now: Timestamp) -> PrefetchPlan {
     let in_use: Vec<&RepositoryView> = views.iter().filter(|view| is_repository_in_use(view, now)).collect();
     let (upgrades, is_complete) = upgrades::plan_upgrades(&in_use, options.requests, options.popular_max);
-    let (listed, missing) = prepopulate::plan_prepopulate_packages(&in_use, options.listed);
+    let (listed, missing) = prepopulate::plan_prepopulate_packages(&in_use, options.listed, options.is_for_outage);
     let mut seen = BTreeSet::new();
     let mut bytes = 0_u64;
     let mut plan = PrefetchPlan { missing, is_truncated: !is_complete, ..PrefetchPlan::default() };

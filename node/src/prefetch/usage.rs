@@ -128,7 +128,10 @@ struct WaitingFile {
 
 impl PrefetchUsage {
     fn record_prefetch(&mut self, keys: [ShortKey; 2], size: u64, now: Timestamp) {
-        self.waiting.push_back(WaitingFile { keys, size, prefetched_at: now });
+        // A new plan joins the last download of the previous one.
+        if self.waiting.back().is_none_or(|last| last.keys != keys) {
+            self.waiting.push_back(WaitingFile { keys, size, prefetched_at: now });
+        }
         self.expire(now);
     }
 
@@ -186,7 +189,7 @@ mod tests {
     #[test]
     fn keys_of_all_waiting_files_fit_in_one_query() {
         let mut usage = PrefetchUsage::default();
-        (0..=WAITING_FILES_MAX).for_each(|_| usage.record_prefetch([ShortKey::MAX; 2], 1, Timestamp(0)));
+        (0..=WAITING_FILES_MAX as u64).for_each(|it| usage.record_prefetch([ShortKey::MAX - it; 2], 1, Timestamp(0)));
         assert_eq!(usage.totals().never_used, 1);
         assert!(serde_json::to_string(&usage.waiting_keys()).unwrap().len() < 1_000_000);
     }

@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::ops::Range;
 
 use super::name_index::PackageNameIndex;
 use crate::family::MetadataFormat;
@@ -81,12 +82,52 @@ pub fn resolve_dependencies(
     requested: &[&str],
 ) -> DependencyResolution {
     let (index, common_arch) = index_provided_names(packages, metadata_format);
+    resolve_with_index(packages, metadata_format, &index, arch.unwrap_or(&common_arch), requested, 0..0)
+}
+
+/// Like [`resolve_dependencies`], for clients that each use only some of the `sources`, which are ranges of positions in
+/// `packages`. The result also has each source's own version of every selected package, with its dependencies.
+pub fn resolve_for_each_source(
+    packages: &impl PackageSet,
+    metadata_format: &dyn MetadataFormat,
+    arch: Option<&str>,
+    requested: &[&str],
+    sources: &[Range<usize>],
+) -> DependencyResolution {
+    let (index, common_arch) = index_provided_names(packages, metadata_format);
     let arch = arch.unwrap_or(&common_arch);
+    let mut all = resolve_with_index(packages, metadata_format, &index, arch, requested, 0..0);
+    let mut selected: HashSet<usize> = all.packages.iter().copied().collect();
+    let mut names = BTreeSet::new();
+    loop {
+        let known_names = names.len();
+        names.extend(all.packages.iter().filter_map(|position| Some(packages.package(*position)?.name)));
+        if names.len() == known_names || all.is_truncated {
+            return all;
+        }
+        let requested = Vec::from_iter(requested.iter().chain(&names).copied());
+        for source in sources {
+            let own = resolve_with_index(packages, metadata_format, &index, arch, &requested, source.clone());
+            all.packages.extend(own.packages.into_iter().filter(|position| selected.insert(*position)));
+            all.is_truncated |= own.is_truncated || all.packages.len() >= SELECTED_PACKAGES_MAX;
+        }
+    }
+}
+
+fn resolve_with_index(
+    packages: &impl PackageSet,
+    metadata_format: &dyn MetadataFormat,
+    index: &PackageNameIndex,
+    arch: &str,
+    requested: &[&str],
+    preferred: Range<usize>,
+) -> DependencyResolution {
     let mut resolver = DependencyResolver {
         packages,
         metadata_format,
-        index: &index,
+        index,
         arch,
+        preferred,
         remaining_candidates: EXAMINED_CANDIDATES_MAX,
         selected: HashSet::new(),
         resolution: DependencyResolution::default(),
@@ -152,6 +193,8 @@ struct DependencyResolver<'r, P> {
     metadata_format: &'r dyn MetadataFormat,
     index: &'r PackageNameIndex,
     arch: &'r str,
+    /// The positions of the packages that win over newer ones.
+    preferred: Range<usize>,
     /// How many more candidate packages may be examined.
     remaining_candidates: usize,
     selected: HashSet<usize>,
@@ -214,7 +257,18 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
             else {
                 continue;
             };
-            if best.as_ref().is_none_or(|(_, best)| self.is_better_candidate(&package, best, relation.name, arch)) {
+            let is_preferred = |index: &usize, package: &Package<'_>| {
+                self.preferred.contains(index)
+                    && (package.arch == arch || self.metadata_format.is_arch_independent(package.arch))
+            };
+            let is_better = |(best_index, best): &(usize, Package<'_>)| match (
+                is_preferred(&index, &package),
+                is_preferred(best_index, best),
+            ) {
+                (own, other) if own != other => own,
+                _ => self.is_better_candidate(&package, best, relation.name, arch),
+            };
+            if best.as_ref().is_none_or(is_better) {
                 best = Some((index, package));
             }
         }

@@ -145,6 +145,31 @@ impl SignatureFinder {
         })
     }
 
+    /// Caches the signature of the stored metadata at `top_level` with `fetch`, unless this node already has it.
+    ///
+    /// # Errors
+    /// Fails if upstream has no signature for that version.
+    pub(crate) async fn cache_signature(&self, top_level: &Url, fetch: FetchRequest) -> Result<(), Fault> {
+        let url = fetch.url.clone();
+        let is_cached = async || match self.store.lookup(top_level.key_hash()).await {
+            Ok(Some(metadata)) => self.verifier.cached_signature(&metadata.object.0, &url).await.is_some(),
+            _ => false,
+        };
+        if is_cached().await {
+            return Ok(());
+        }
+        let found = self.find_signature(top_level, fetch, None).await;
+        if is_cached().await {
+            return Ok(());
+        }
+        let outcome = if let Some(SignatureOutcome::Fetched(shared)) = found { Some(shared.outcome) } else { None };
+        Err(match outcome {
+            Some(FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault)) => fault,
+            Some(FetchOutcome::SmallResponse(it)) => Fault::from_http_status(url.authority(), it.status, &it.headers),
+            _ => Fault::internal("the mirror has not confirmed that the signature belongs to the metadata"),
+        })
+    }
+
     /// Returns whether the signature that `fetch` has just obtained belongs to `metadata`. Without a keyring, it does if
     /// upstream still serves that metadata. Returns `None` if upstream does not respond.
     async fn signature_belongs_to_metadata(

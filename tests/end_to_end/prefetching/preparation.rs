@@ -1,11 +1,14 @@
 //! Tests that `imirror prefetch run PACKAGE…` prepares every server for an outage.
 
+use std::path::Path;
+
 use imirror_tests::metadata::fetch_metadata;
 use imirror_tests::node::{Node, run_prefetch_command};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository};
 use imirror_tests::site::{start_site, start_site_with_config};
 use imirror_tests::versioned_packages::{package, pool_path, publish_repository};
-use imirror_tests::{pseudo_random_bytes, run_command};
+use imirror_tests::{find_files, pseudo_random_bytes, run_command};
 
 use super::fixtures::get;
 
@@ -43,6 +46,30 @@ fn one_command_prepares_all_servers_with_one_download_and_follows_an_update() {
     site[0].wait_for(|| {
         status(&site[0]).contains("not ready for an outage: vlc") && status(&site[0]).contains("lab2 is down")
     });
+}
+
+#[test]
+#[ignore = "needs tests/install-dependencies"]
+fn every_server_gets_the_signatures_and_the_file_lists_that_no_client_has_requested() {
+    let (origin, tree) = (Origin::start(), tempfile::tempdir().unwrap());
+    let packages = [create_rpm_repository, create_pacman_repository].map(|create| create(tree.path()));
+    origin.serve_directory(&tree.path().join("repo"));
+    let path_of = |file: &Path| format!("/{}", file.strip_prefix(tree.path().join("repo")).unwrap().display());
+    let signatures = ["/repodata/repomd.xml.asc".to_owned(), format!("{}.sig", path_of(&packages[1]))];
+    signatures.iter().for_each(|path| origin.put(path, Page::new(b"signature".to_vec())));
+    let mut site = start_site(2, &origin);
+    for path in ["/repodata/repomd.xml", "/lab.db"] {
+        assert_eq!(site[0].get(&origin.url(path)).status, 200);
+    }
+    let (code, output) = run_prefetch_command(&site[0], &["run", "imirror-hello"]);
+    assert_eq!(code, 0, "{output}");
+
+    run_command(&mut site[0].command(&["offline"]));
+    site[0].stop();
+    let file_lists = path_of(&find_files(tree.path(), "-filelists.xml.gz")[0]);
+    for path in signatures.iter().chain([&file_lists]) {
+        assert_eq!(site[1].get(&origin.url(path)).status, 200, "{path}");
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Selects the packages and installer images that `prepopulate` names, with the dependencies of those packages.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::{PlannedFile, PrefetchReason, planned_file_for_package, release_from_metadata_url};
 use crate::family::Family;
@@ -17,11 +18,24 @@ struct PackageIndexesForPlatform<'o> {
     catalogues: Vec<(&'o RepositoryView, &'o PackageCatalogue)>,
 }
 
+impl PackageIndexesForPlatform<'_> {
+    /// Returns the positions of the packages of each index that clients use without a special request.
+    fn default_sources(&self) -> Vec<Range<usize>> {
+        let mut end = 0;
+        let range_of = |(view, catalogue): &(&RepositoryView, &PackageCatalogue)| {
+            end += catalogue.len();
+            (!view.is_opt_in).then(|| end - catalogue.len()..end)
+        };
+        self.catalogues.iter().filter_map(range_of).collect()
+    }
+}
+
 /// Resolves `names` and their dependencies for each combination of package format, release and architecture. Returns
 /// the files to download and the missing packages.
 pub(super) fn plan_prepopulate_packages(
     views: &[&RepositoryView],
     names: &[String],
+    is_for_outage: bool,
 ) -> (Vec<PlannedFile>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut planned = Vec::new();
@@ -31,12 +45,12 @@ pub(super) fn plan_prepopulate_packages(
     for ((family, release, arch), group) in &groups {
         let Some(metadata) = family.metadata_format() else { continue };
         let catalogue_set = CatalogueSet(group.catalogues.iter().map(|(_, catalogue)| *catalogue).collect());
-        let resolution = resolve::resolve_dependencies(
-            &catalogue_set,
-            metadata,
-            Some(metadata.base_arch(arch)).filter(|arch| !arch.is_empty()),
-            &names,
-        );
+        let base_arch = Some(metadata.base_arch(arch)).filter(|arch| !arch.is_empty());
+        let resolution = if is_for_outage {
+            resolve::resolve_for_each_source(&catalogue_set, metadata, base_arch, &names, &group.default_sources())
+        } else {
+            resolve::resolve_dependencies(&catalogue_set, metadata, base_arch, &names)
+        };
         // Mark every package as a dependency for now. The packages that match `names` get the reason `Listed` in a
         // later loop.
         for position in &resolution.packages {

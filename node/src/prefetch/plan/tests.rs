@@ -62,7 +62,8 @@ fn repository_view(
 fn plan_on_day(views: &[RepositoryView], popular: &[(&str, f64)], listed: &[&str], day: u64) -> PrefetchPlan {
     let requests = popular.iter().map(|(name, demand)| ((*name).to_owned(), *demand)).collect();
     let listed: Vec<_> = listed.iter().map(|name| (*name).to_owned()).collect();
-    let options = PlanOptions { requests: &requests, popular_max: 100, listed: &listed, bytes_max: 1000 };
+    let options =
+        PlanOptions { requests: &requests, popular_max: 100, listed: &listed, is_for_outage: false, bytes_max: 1000 };
     plan_prefetch(views, options, Timestamp(day * DAY_MILLIS))
 }
 
@@ -177,6 +178,36 @@ fn prepopulate_packages_are_planned_for_each_architecture_variant_in_use() {
 }
 
 #[test]
+fn outage_gets_each_repositorys_version_with_its_own_dependencies() {
+    let main = debian_package_index("vlc 1 amd64 10 libold\nlibold 1 amd64 10\nother 1 amd64 10");
+    let security = debian_package_index("libold 2 amd64 10\nother 2 amd64 10");
+    let backports = debian_package_index("vlc 3 amd64 10 libnew\nlibnew 1 amd64 10\nother 3 amd64 10");
+    let views = [
+        repository_view("http://a.example.org/dists/s/InRelease", &[&main], &[]),
+        repository_view("http://a.example.org/dists/s-security/InRelease", &[&security], &[]),
+        RepositoryView {
+            is_opt_in: true,
+            ..repository_view("http://a.example.org/dists/s-backports/InRelease", &[&backports], &[])
+        },
+    ];
+    let listed = ["vlc".to_owned()];
+    let options = PlanOptions {
+        requests: &RequestCounts::new(),
+        popular_max: 0,
+        listed: &listed,
+        is_for_outage: true,
+        bytes_max: 1000,
+    };
+    let plan = plan_prefetch(&views, options, Timestamp(100 * DAY_MILLIS));
+    let mut names = planned_file_names(&plan);
+    names.sort_unstable();
+    assert_eq!(
+        names.join(" "),
+        "libnew_1_amd64.deb libold_1_amd64.deb libold_2_amd64.deb vlc_1_amd64.deb vlc_3_amd64.deb"
+    );
+}
+
+#[test]
 fn installer_images_named_in_prepopulate_are_planned() {
     let digest = |path: &str| Digest::new(Algorithm::Sha256, blake3::hash(path.as_bytes()).as_bytes()).unwrap();
     let image = |path: &str| ListedFile {
@@ -189,7 +220,13 @@ fn installer_images_named_in_prepopulate_are_planned() {
     let plan_with_limit = |bytes_max| {
         plan_prefetch(
             &[tree.clone()],
-            PlanOptions { requests: &RequestCounts::new(), popular_max: 0, listed: &options, bytes_max },
+            PlanOptions {
+                requests: &RequestCounts::new(),
+                popular_max: 0,
+                listed: &options,
+                is_for_outage: false,
+                bytes_max,
+            },
             Timestamp(100 * DAY_MILLIS),
         )
     };

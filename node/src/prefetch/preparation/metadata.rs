@@ -14,7 +14,6 @@ use crate::family::index_identity;
 use crate::os::clock::Timestamp;
 use crate::prefetch::plan::is_repository_in_use;
 use crate::prefetch::{METADATA_REVALIDATION_AGE_MAX, PEER_QUERY_TIMEOUT};
-use crate::repository::signature::MetadataSignature;
 use crate::repository::{ContentId, ListedFile, RepositoryView};
 
 /// One entry in the response to a peer's query for the repositories in use.
@@ -32,6 +31,24 @@ pub struct RepositoryInUse {
 /// Returns the part of the peers' reports whose change requires a new round.
 pub(super) fn versions_in(reports: &[RepositoryInUse]) -> BTreeSet<(&str, Option<ContentId>, usize)> {
     reports.iter().map(|it| (it.url.as_str(), it.version, it.indexes)).collect()
+}
+
+/// Returns the `listed` files without which apt or dnf 4 fails on a machine that has no metadata, unless `kept` has them in
+/// some format. Clients that were up to date, or that use patches, have never requested them.
+fn missing_companions(kept: &[ListedFile], listed: Vec<ListedFile>) -> Vec<ListedFile> {
+    let is_companion = |url: &str| {
+        if let Some((component, name)) = url.rsplit_once("/i18n/") {
+            name.starts_with("Translation-en.")
+                && !name.contains('/')
+                && kept.iter().any(|file| file.url.as_str().starts_with(&format!("{component}/")))
+        } else {
+            let name = url.rsplit_once("/repodata/").map_or("", |(_, name)| name);
+            ["filelists.xml", "updateinfo.xml", "modules.yaml", "comps"].iter().any(|part| name.contains(part))
+        }
+    };
+    let present = BTreeSet::from_iter(kept.iter().map(|file| index_identity(file.url.as_str())));
+    let is_missing = |url: &str| is_companion(url) && !present.contains(&index_identity(url));
+    listed.into_iter().filter(|file| is_missing(file.url.as_str())).collect()
 }
 
 impl Preparer {
@@ -129,9 +146,6 @@ impl Preparer {
     pub(super) async fn keep_metadata(&self, top_level: &Url, round: &mut Round) {
         let inner = &self.prefetcher.0;
         self.protect(round, top_level.key_hash());
-        if let Some(MetadataSignature::Detached(signature)) = MetadataSignature::for_metadata_url(top_level) {
-            self.protect(round, signature.key_hash());
-        }
         if !self.is_cached_here(top_level, None).await
             && let Err(fault) =
                 inner.snapshots.metadata.prefetch_top_level_metadata(top_level, Duration::ZERO, &inner.throttle).await
@@ -140,6 +154,8 @@ impl Preparer {
             return round.missing.push(format!("{top_level}: {fault}"));
         }
 
+        self.keep_metadata_signature(top_level, round).await;
+
         let mut files = self.files_that_clients_use(top_level).await;
         let mut failures = self.keep_listed_files(&files, round).await;
         // Clients that already have the package indexes never request them from a new site.
@@ -147,6 +163,10 @@ impl Preparer {
             files = self.prefetcher.initial_indexes(top_level);
             failures = self.keep_listed_files(&files, round).await;
         }
+
+        let companions = missing_companions(&files, self.node.generations.currently_listed_files(top_level));
+        failures.extend(self.keep_listed_files(&companions, round).await);
+        files.extend(companions);
 
         // Metadata also lists formats that its mirror does not have, and a client needs only one.
         let has_failed = |file: &&ListedFile| failures.iter().any(|(url, _)| *url == file.url);

@@ -8,6 +8,7 @@
 mod metadata;
 mod protected;
 mod refusal;
+mod signatures;
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
@@ -51,6 +52,8 @@ pub struct Preparer {
     mirror_lists: Arc<MirrorListRefresher>,
     packages: watch::Sender<BTreeMap<String, Declaration>>,
     protected: Arc<ProtectedFiles>,
+    /// The signatures that their mirror does not have, so that no later round requests them.
+    absent_signatures: Mutex<HashSet<KeyHash>>,
     /// The progress of the latest round. Its names and times are filled in by [`Self::status`].
     progress: Mutex<PreparationStatus>,
 }
@@ -87,6 +90,7 @@ impl Preparer {
             mirror_lists: mirror_lists.clone(),
             packages: watch::Sender::default(),
             protected: Arc::default(),
+            absent_signatures: Mutex::default(),
             progress: Mutex::default(),
         })
     }
@@ -148,7 +152,13 @@ impl Preparer {
     ) -> Result<PrefetchPlan, String> {
         let now = self.node.clock.now();
         let plan = run_planning(move || {
-            let options = PlanOptions { requests: &RequestCounts::new(), popular_max: 0, listed: &names, bytes_max };
+            let options = PlanOptions {
+                requests: &RequestCounts::new(),
+                popular_max: 0,
+                listed: &names,
+                is_for_outage: true,
+                bytes_max,
+            };
             plan_prefetch(&views, options, now)
         });
         plan.await.map_err(|error| format!("cannot plan the downloads: {error}"))
@@ -233,12 +243,15 @@ impl Preparer {
                     round.missing.push("some packages, because they exceed half of `cache_size`".into());
                 }
                 self.keep_packages(&plan.files, &mut round).await;
+                for file in &plan.files {
+                    self.keep_package_signature(&file.url, &mut round).await;
+                }
             }
             Err(reason) => round.missing.push(reason),
         }
 
         let Round { keys, mut missing } = round;
-        // An outage is bridged with the previous versions as long as the new ones are incomplete.
+        // A round that has failed may have overlooked files that are still needed.
         if missing.is_empty() {
             self.protected.replace(keys.unwrap_or_default());
         }
