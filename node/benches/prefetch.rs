@@ -103,7 +103,8 @@ fn main() -> Result<()> {
 }
 
 fn plan(views: &[RepositoryView], requests: &RequestCounts) -> PrefetchPlan {
-    let options = PlanOptions { requests, popular_max: usize::MAX, listed: &[], bytes_max: u64::MAX };
+    let options =
+        PlanOptions { requests, popular_max: usize::MAX, listed: &[], is_for_outage: false, bytes_max: u64::MAX };
     plan_prefetch(views, options, Timestamp(0))
 }
 

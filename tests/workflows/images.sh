@@ -135,7 +135,7 @@ case $1 in
   fetch) wget -U libfetch/2.0 "$url/$2-1-r0.apk" "$url/$3-1-r0.apk" ;;
 esac
 END
-  build_image apk scratch 'chmod u+s /usr/bin/sudo'
+  build_image apk scratch 'chmod u+s /usr/bin/sudo; chmod 1777 /tmp'
 }
 
 # The end-to-end tests build the node's image on a real Debian. This stand-in has only enough to run the binary, and has
