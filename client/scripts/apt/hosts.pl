@@ -45,13 +45,17 @@ sub look_up_host {
   my ($host) = @_;
   return q{} if $host !~ /\A(?!-)[\w.-]*[a-z][\w.-]*\z/a;
   my $path = "$RUN/dns-$host";
-  my $recorded = -e $path && -M $path < (-M '/etc/resolv.conf' // 0) ? read_file($path) =~ s/\n//r : q{};
+  my $has_record = -e $path && -M $path < (-M '/etc/resolv.conf' // 0);
+  my $recorded = $has_record ? read_file($path) =~ s/\n//r : q{};
   my $addresses = $recorded =~ s/\Asilent //r;
   if ($is_declared_offline) {
-    # Only a name server within the site can respond, and it does so at once.
+    # Only a name server within the site can respond. It gets more time if no earlier lookup can replace this one.
     local $ENV{PATH} = '/usr/bin:/bin';
-    my %found = map { $_ => 1 } run_probe(sub { exec qw(timeout 0.1 getent ahosts), $host }) =~ /^(?:::ffff:)?([^\s%]+)/gm;
-    return %found ? select_addresses($host, sort keys %found) : $addresses;
+    my $output = run_probe(sub { exec 'timeout', $has_record ? '0.1' : '0.5', qw(getent ahosts), $host });
+    my %found = map { $_ => 1 } $output =~ /^(?:::ffff:)?([^\s%]+)/gm;
+    $addresses = select_addresses($host, sort keys %found) if %found;
+    save_lookup($path, $addresses);
+    return $addresses;
   }
   $is_lookup_silent{$host} = $addresses ne $recorded && is_still_silent($host, $path);
   return $addresses if $is_lookup_silent{$host};

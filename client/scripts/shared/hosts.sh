@@ -102,8 +102,11 @@ print_addresses_to_compare() { # HOST
   addresses=${recorded#silent }
 
   if [ "${offline_node:-}" = "+$node" ]; then
-    # Only a name server within the site can respond, and it does so at once.
-    query_resolver "$1" timeout 0.1
+    # Only a name server within the site can respond. It gets more time if no earlier lookup can replace this one.
+    # shellcheck disable=SC3013
+    if [ "$record" -nt "$RESOLVER_FILE" ]; then query_resolver "$1" timeout 0.1; else query_resolver "$1" timeout 0.5; fi
+    [ -d "${record%/*}" ] || mkdir "${record%/*}"
+    printf '%s\n' "$addresses" >"$record"
   elif [ "$addresses" = "$recorded" ] || ! is_still_silent "$1" "$record"; then
     query_resolver "$1"
     if [ "$silence$addresses" != "$recorded" ]; then

@@ -184,11 +184,11 @@ drop_unchecked_copies() {
 } 2>/dev/null
 
 # If standard error is a regular file, starts a process that copies the resolver's warnings to it. Unlike the resolver, that
-# process shares zypper's position in the file.
+# process shares zypper's position in the file. It outlives zypper for a moment, so it must not hold the caller's locks.
 # Reads $work.
 forward_warnings() {
   if [ -f "/proc/$$/fd/2" ] && true >"$work/logged-warnings"; then
-    tail -s 0.1 --pid=$$ -n +1 -f "$work/logged-warnings" >&2 2>/dev/null </dev/null &
+    tail -s 0.1 --pid=$$ -n +1 -f "$work/logged-warnings" >&2 2>/dev/null </dev/null 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&- &
   fi
 }
 
