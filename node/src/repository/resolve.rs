@@ -100,12 +100,12 @@ pub fn resolve_for_each_source(
     let mut selected: HashSet<usize> = all.packages.iter().copied().collect();
     let mut names = BTreeSet::new();
     loop {
-        let known_names = names.len();
-        names.extend(all.packages.iter().filter_map(|position| Some(packages.package(*position)?.name)));
-        if names.len() == known_names || all.is_truncated {
+        let selected_names = all.packages.iter().filter_map(|position| Some(packages.package(*position)?.name));
+        let new_names = Vec::from_iter(selected_names.filter(|name| names.insert(*name)));
+        if new_names.is_empty() || all.is_truncated {
             return all;
         }
-        let requested = Vec::from_iter(requested.iter().chain(&names).copied());
+        let requested = [requested, &new_names].concat();
         for source in sources {
             let own = resolve_with_index(packages, metadata_format, &index, arch, &requested, source.clone());
             all.packages.extend(own.packages.into_iter().filter(|position| selected.insert(*position)));

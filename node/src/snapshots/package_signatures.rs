@@ -89,7 +89,7 @@ impl SubstituteSignatures {
     }
 
     /// Returns `None` unless `signature` is the URL of the signature of a package whose digest is known.
-    fn substitute_url(&self, signature: &Url, client: Option<ClientConnection>) -> Option<Url> {
+    pub(crate) fn substitute_url(&self, signature: &Url, client: Option<ClientConnection>) -> Option<Url> {
         let (database, checksum) = self.find_database_of_package(&signed_package(signature)?, client)?;
         // Another repository can have the same package without a signature, or with a key that the client lacks.
         let repository = database.path().rsplit('/').next()?.rsplit_once('.')?.0;

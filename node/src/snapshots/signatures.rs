@@ -149,7 +149,7 @@ impl SignatureFinder {
     ///
     /// # Errors
     /// Fails if upstream has no signature for that version.
-    pub(crate) async fn cache_signature(&self, top_level: &Url, fetch: FetchRequest) -> Result<(), Fault> {
+    pub(crate) async fn cache_signature(&self, top_level: &Url, mut fetch: FetchRequest) -> Result<(), Fault> {
         let url = fetch.url.clone();
         let is_cached = async || match self.store.lookup(top_level.key_hash()).await {
             Ok(Some(metadata)) => self.verifier.cached_signature(&metadata.object.0, &url).await.is_some(),
@@ -157,6 +157,12 @@ impl SignatureFinder {
         };
         if is_cached().await {
             return Ok(());
+        }
+        // Every mirror of an unsigned repository would otherwise be asked.
+        if let Ok(Some(metadata)) = self.store.lookup(top_level.key_hash()).await
+            && let Some(supplier) = find_supplier(&metadata.head.headers, &metadata_urls(&fetch))
+        {
+            fetch.sources.retain(|source| source.as_str().starts_with(supplier.as_str()));
         }
         let found = self.find_signature(top_level, fetch, None).await;
         if is_cached().await {

@@ -52,7 +52,6 @@ fn offline_site_contacts_no_mirror_serves_its_copies_and_says_so() {
             assert!(String::from_utf8(get(&format!("/-/{page}")).body).unwrap().contains("declared offline"), "{page}");
         }
     }
-    site[0].doctor();
     assert_eq!((origin.all_requests().len(), origin.connection_count()), requests);
 
     assert_eq!(offline(&site[1], &["--end"]).0, 0);

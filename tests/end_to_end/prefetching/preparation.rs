@@ -64,11 +64,17 @@ fn every_server_gets_the_signatures_and_the_file_lists_that_no_client_has_reques
     let (code, output) = run_prefetch_command(&site[0], &["run", "imirror-hello"]);
     assert_eq!(code, 0, "{output}");
 
+    // Trailing zeros give the database another version with the same packages.
+    let database = [&origin.page("/lab.db").body[..], &[0; 512]].concat();
+    origin.put("/lab.db", Page::new(database.clone()).with_last_modified("Wed, 01 Jan 2031 10:00:00 GMT"));
+    site[1].wait_for(|| site[1].get(&origin.url("/lab.db")).body == database);
+
     run_command(&mut site[0].command(&["offline"]));
     site[0].stop();
     let file_lists = path_of(&find_files(tree.path(), "-filelists.xml.gz")[0]);
     for path in signatures.iter().chain([&file_lists]) {
-        assert_eq!(site[1].get(&origin.url(path)).status, 200, "{path}");
+        let kept = format!("/-/kept/1/{}/-file-{path}", origin.address());
+        assert_eq!(site[1].request("GET", &kept, &site[1].address(), &[]).status, 200, "{path}");
     }
 }
 

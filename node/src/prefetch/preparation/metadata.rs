@@ -36,6 +36,7 @@ pub(super) fn versions_in(reports: &[RepositoryInUse]) -> BTreeSet<(&str, Option
 /// Returns the `listed` files without which apt or dnf 4 fails on a machine that has no metadata, unless `kept` has them in
 /// some format. Clients that were up to date, or that use patches, have never requested them.
 fn missing_companions(kept: &[ListedFile], listed: Vec<ListedFile>) -> Vec<ListedFile> {
+    let uses_zchunk = kept.iter().any(|file| file.url.as_str().ends_with(".zck"));
     let is_companion = |url: &str| {
         if let Some((component, name)) = url.rsplit_once("/i18n/") {
             name.starts_with("Translation-en.")
@@ -44,6 +45,7 @@ fn missing_companions(kept: &[ListedFile], listed: Vec<ListedFile>) -> Vec<Liste
         } else {
             let name = url.rsplit_once("/repodata/").map_or("", |(_, name)| name);
             ["filelists.xml", "updateinfo.xml", "modules.yaml", "comps"].iter().any(|part| name.contains(part))
+                && (!name.ends_with(".zck") || uses_zchunk)
         }
     };
     let present = BTreeSet::from_iter(kept.iter().map(|file| index_identity(file.url.as_str())));

@@ -30,10 +30,11 @@ impl Preparer {
             &inner.throttle,
         );
         let Err(fault) = Box::pin(inner.snapshots.signatures.cache_signature(top_level, fetch)).await else { return };
-        // Many repositories are unsigned, and a mirror that is down cannot confirm that.
-        if inner.peers.is_cached_on_any_node(&url, None).await {
+        // Many repositories are unsigned, and an offline site cannot confirm that.
+        let is_offline = matches!(fault.cause, Cause::Offline { .. });
+        if !(is_absent(&fault) || is_offline) || inner.peers.is_cached_on_any_node(&url, None).await {
             round.missing.push(format!("{url}: {fault}"));
-        } else if is_absent(&fault) {
+        } else if !is_offline {
             self.absent_signatures.lock().insert(version);
         }
     }
@@ -42,19 +43,26 @@ impl Preparer {
         let Some(url) = signature_of_package(package).filter(|url| signed_package(url).is_some()) else { return };
         let key = self.key_of(&url, None);
         self.protect(round, key);
-        if self.absent_signatures.lock().contains(&key) || self.is_cached_here(&url, None).await {
+        if self.absent_signatures.lock().contains(&key) {
             return;
         }
 
         let inner = &self.prefetcher.0;
-        match inner.file_prefetcher.prefetch(&url, None, &inner.throttle).await {
-            Err(fault) if is_absent(&fault) => drop(self.absent_signatures.lock().insert(key)),
-            result => {
-                let reason = self.explain_absence(&url, None, result.map(drop)).await;
-                round.missing.extend(reason.map(|reason| format!("{url}: {reason}")));
-                // Clients of other mirrors get the package too.
-                inner.snapshots.substitutes.keep_signature_as_substitute(&url, None);
+        if !self.is_cached_here(&url, None).await {
+            let result = inner.file_prefetcher.prefetch(&url, None, &inner.throttle).await;
+            if result.as_ref().is_err_and(is_absent) {
+                self.absent_signatures.lock().insert(key);
+                return;
             }
+            let reason = self.explain_absence(&url, None, result.map(drop)).await;
+            round.missing.extend(reason.map(|reason| format!("{url}: {reason}")));
+        }
+
+        // The substitute also serves the clients of other mirrors, and those of a later database.
+        let substitutes = &inner.snapshots.substitutes;
+        if let Some(substitute) = substitutes.substitute_url(&url, None) {
+            self.protect(round, substitute.key_hash());
+            substitutes.keep_signature_as_substitute(&url, None);
         }
     }
 }

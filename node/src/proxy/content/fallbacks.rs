@@ -8,6 +8,7 @@ use imirror_protocol::download::timeouts;
 use tokio::time::timeout;
 
 use super::RepositoryContent;
+use crate::content::Url;
 use crate::family::{DigestOrigin, classify_url, package_manager_for_user_agent, signed_package};
 use crate::fault::Fault;
 use crate::proxy::{ClientRequest, ProxyResponse};
@@ -108,6 +109,11 @@ impl RepositoryContent {
 
     async fn serve_substitute_signature(&self, request: &ClientRequest) -> Option<ProxyResponse> {
         let key = self.snapshots.substitutes.find_substitute_signature(&request.key, request.client).await?;
+        self.serve_cached_substitute(request, key).await
+    }
+
+    /// Serves the site's copy under the substitute's URL `key`, without contacting upstream.
+    pub(super) async fn serve_cached_substitute(&self, request: &ClientRequest, key: Url) -> Option<ProxyResponse> {
         let directives = RequestDirectives { only_if_cached: true, ..RequestDirectives::default() };
         let needed = self.planner.requirement_for(&key, classify_url(&key).expected_content(), directives);
         let request = ClientRequest { sources: vec![key.clone()], key, line: None, ..request.clone() };

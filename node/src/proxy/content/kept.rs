@@ -70,11 +70,16 @@ impl RepositoryContent {
         let directives = RequestDirectives::ONLY_IF_CACHED;
         let needed =
             self.snapshots.requirements.requirement(&request.key, &classification, request.client, directives).await;
-        let mut response = self.serve_with_fallbacks(request, &needed).await.ok()?;
+        let response = self.serve_with_fallbacks(request, &needed).await.ok();
+        let Some(mut response) = response.filter(ProxyResponse::delivers_file) else {
+            // A new database makes a package's signature due for revalidation. Its substitute belongs to the package's digest.
+            let substitute = self.snapshots.substitutes.substitute_url(&request.key, request.client)?;
+            return Box::pin(self.serve_cached_substitute(request, substitute)).await;
+        };
         if classification.class == ContentClass::MutableMetadata {
             response.outcome = Outcome::Stale;
         }
-        response.delivers_file().then_some(response)
+        Some(response)
     }
 
     /// Returns the date of the site's copy of the top-level metadata to which the requested file belongs. A peer's copy
