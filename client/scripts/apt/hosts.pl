@@ -49,11 +49,12 @@ sub look_up_host {
   my $recorded = $has_record ? read_file($path) =~ s/\n//r : q{};
   my $addresses = $recorded =~ s/\Asilent //r;
   if ($is_declared_offline) {
-    # Only a name server within the site can respond. It gets more time if no earlier lookup can replace this one.
+    # Only a name server within the site can respond. It gets more time unless the last lookup has succeeded.
     local $ENV{PATH} = '/usr/bin:/bin';
-    my $output = run_probe(sub { exec 'timeout', $has_record ? '0.1' : '0.5', qw(getent ahosts), $host });
+    my $output = run_probe(sub { exec 'timeout', $has_record && $addresses eq $recorded ? '0.1' : '0.5', qw(getent ahosts), $host });
     my %found = map { $_ => 1 } $output =~ /^(?:::ffff:)?([^\s%]+)/gm;
-    $addresses = select_addresses($host, sort keys %found) if %found;
+    return $addresses if !%found;
+    $addresses = select_addresses($host, sort keys %found);
     save_lookup($path, $addresses);
     return $addresses;
   }
@@ -66,7 +67,7 @@ sub look_up_host {
   $addresses = select_addresses($host, @found) if @found;
   $is_lookup_silent{$host} = !@found && time - $began_at >= 2;
   my $text = $is_lookup_silent{$host} ? "silent $addresses" : $addresses;
-  save_lookup($path, $text) if $text ne $recorded;
+  save_lookup($path, $text) if $text ne $recorded || @found && !$has_record;
   return $addresses;
 }
 

@@ -96,26 +96,28 @@ print_addresses_to_compare() { # HOST
   else
     record=/dev/null
   fi
-  recorded=''
+  recorded='' has_record='' is_resolved='' silence=''
   # shellcheck disable=SC3013 # Every supported shell has -nt.
-  [ ! "$record" -nt "$RESOLVER_FILE" ] || IFS= read -r recorded <"$record"
+  if [ "$record" -nt "$RESOLVER_FILE" ] && IFS= read -r recorded <"$record"; then has_record=yes; fi
   addresses=${recorded#silent }
 
   if [ "${offline_node:-}" = "+$node" ]; then
-    # Only a name server within the site can respond. It gets more time if no earlier lookup can replace this one.
-    # shellcheck disable=SC3013
-    if [ "$record" -nt "$RESOLVER_FILE" ]; then query_resolver "$1" timeout 0.1; else query_resolver "$1" timeout 0.5; fi
-    [ -d "${record%/*}" ] || mkdir "${record%/*}"
-    printf '%s\n' "$addresses" >"$record"
+    # Only a name server within the site can respond. It gets more time unless the last lookup has succeeded.
+    case $has_record:$recorded in :* | *:silent*) limit=0.5 ;; *) limit=0.1 ;; esac
+    query_resolver "$1" timeout $limit
+    [ -z "$is_resolved" ] || save_lookup
   elif [ "$addresses" = "$recorded" ] || ! is_still_silent "$1" "$record"; then
     query_resolver "$1"
-    if [ "$silence$addresses" != "$recorded" ]; then
-      [ -d "${record%/*}" ] || mkdir "${record%/*}"
-      printf '%s\n' "$silence$addresses" >"$record"
-    fi
+    if [ "$silence$addresses" != "$recorded" ] || [ "$is_resolved:$has_record" = yes: ]; then save_lookup; fi
   fi
   printf '%s %s\n' "$1" "$addresses"
 } </dev/null 2>/dev/null
+
+# Reads $record, $silence, $addresses.
+save_lookup() {
+  [ -d "${record%/*}" ] || mkdir "${record%/*}"
+  printf '%s\n' "$silence$addresses" >"$record"
+}
 
 # Starts a lookup that outlives this command, and that deletes FILE if it succeeds. Succeeds unless that happens at once,
 # as it does when a nearby name server is back. The lookup must not keep any of the caller's pipes open.
@@ -127,7 +129,7 @@ is_still_silent() { # HOST FILE
 
 # Looks up a host with the system's resolver, which applies this machine's search domains. getent has one exit status for
 # all failures, so the duration tells a timeout from a refusal.
-# Reads $node. Sets $addresses if the lookup succeeds, $silence to `silent ` after a timeout, and the environment.
+# Reads $node. Sets $is_resolved and $addresses if the lookup succeeds, $silence to `silent ` after a timeout, and the environment.
 query_resolver() { # HOST [WRAPPER…]
   silence=''
   ! is_left_to_proxy "$1" || export RES_OPTIONS="${RES_OPTIONS:-} timeout:1 attempts:2"
@@ -138,7 +140,7 @@ query_resolver() { # HOST [WRAPPER…]
     return 0
   fi
 
-  addresses='' public_addresses=''
+  is_resolved=yes addresses='' public_addresses=''
   for_each_line "$dns_response" add_address
   if [ -z "$addresses" ] && node_confirms "/-/resolves/$1?private"; then addresses=public$public_addresses; fi
 }
