@@ -49,6 +49,7 @@ impl TrafficHistoryReplica {
 
     /// Returns the transfer rates of the node whose history this is, for the last hour, two days or month.
     pub fn rate_series(&self, span: ChartTimeSpan, now: Timestamp) -> TrafficRateSeries {
+        let now = super::time_in_history(span, now);
         let (step, len) = span.interval_seconds_and_count();
         let first = (now.unix_seconds() / step).saturating_sub(len as u64 - 1) * step;
         let totals = |i: usize| self.0[span as usize].get(&(first + i as u64 * step)).copied();

@@ -179,8 +179,7 @@ impl TrafficHistory {
         self.last = Some((now, counters));
         self.total = self.total.plus(&delta);
         for (span, ring) in ChartTimeSpan::ALL.into_iter().zip(&mut self.rings) {
-            let at = if span == ChartTimeSpan::Month { now.earlier_by(local_hour_offset(now)) } else { now };
-            ring.add(at.unix_seconds(), &delta);
+            ring.add(time_in_history(span, now).unix_seconds(), &delta);
         }
     }
 
@@ -205,7 +204,7 @@ impl TrafficHistory {
 
     /// Returns the rates for the last hour, two days or month, ending with the interval that contains `now`.
     pub fn rate_series(&self, span: ChartTimeSpan, now: Timestamp) -> TrafficRateSeries {
-        let ring = self.ring_buffer_for(span);
+        let (ring, now) = (self.ring_buffer_for(span), time_in_history(span, now));
         let (start, sums) = ring.intervals_until(now.unix_seconds());
         TrafficRateSeries::from_totals(start, ring.step, &sums, now)
     }
@@ -252,6 +251,11 @@ impl TrafficHistory {
 /// hourly history is shifted by this much, so that none of its intervals contains a midnight.
 fn local_hour_offset(time: Timestamp) -> Duration {
     Duration::from_secs(time.start_of_local_day().unix_seconds() % 3600)
+}
+
+/// Returns the time under which the history for `span` stores `time`.
+fn time_in_history(span: ChartTimeSpan, time: Timestamp) -> Timestamp {
+    if span == ChartTimeSpan::Month { time.earlier_by(local_hour_offset(time)) } else { time }
 }
 
 /// Returns the real start of the hour that the history stores under the time `interval`.
