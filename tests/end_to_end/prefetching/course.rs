@@ -81,9 +81,18 @@ fn course_is_installed_through_every_server_without_one_packet_on_the_uplink() {
                 serde_json::from_str(&run_command(&mut node.command(&["list", "--json", "hello"]))).unwrap();
             list["files"].as_array().unwrap().iter().filter(|file| file["copies"] == 3).count() == 4
         };
-        // A node reuses a metalink for a few seconds.
-        site[0]
-            .wait_for(|| clients[2].sh(&format!("{refresh}; dnf --releasever=1 list imirror-hello")).contains("2.0-1"));
+        // A node reuses its metalink for five seconds. Until then, dnf gets the new metadata past the node.
+        let downloads_by_nodes = || {
+            let requests = mirrors[1].all_requests().into_iter();
+            requests
+                .filter(|it| it.path.ends_with("/repomd.xml") && it.sent > 0 && it.headers.contains_key("via"))
+                .count()
+        };
+        let before = downloads_by_nodes();
+        site[2].wait_for(|| {
+            clients[2].sh(&format!("dnf --releasever=1 clean metadata; {refresh}"));
+            downloads_by_nodes() > before
+        });
         site[0].wait_for(|| has_update(&site[0]));
         assert_eq!(
             mirrors[1].body_bytes_sent("2.0-1.noarch.rpm"),
