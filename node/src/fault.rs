@@ -110,6 +110,11 @@ pub struct Fault {
 }
 
 impl Fault {
+    /// Returns whether a server has responded that it lacks the file. Object stores use 401 or 403 for that.
+    pub const fn is_absence_of_file(&self) -> bool {
+        matches!(self.cause, Cause::Status { status: 401 | 403 | 404 | 410, .. })
+    }
+
     /// Creates a fault, deriving the responsible party and the retry policy from its cause.
     pub fn new(cause: Cause) -> Self {
         use Cause::*;

@@ -65,6 +65,15 @@ pub(crate) enum FetchOutcome {
 }
 
 impl FetchOutcome {
+    /// Returns why upstream has not delivered `url`, or `None` if it has not failed.
+    pub(crate) fn into_fault(self, url: &Url) -> Option<Fault> {
+        match self {
+            Self::Failed(fault) | Self::Stale(fault) => Some(fault),
+            Self::SmallResponse(it) => Some(Fault::from_http_status(url.authority(), it.status, &it.headers)),
+            _ => None,
+        }
+    }
+
     /// Returns what upstream has shown about the stored copy that remains after the fetch. A download records any
     /// confirmation itself.
     pub(crate) fn upstream_result(&self) -> UpstreamResult {

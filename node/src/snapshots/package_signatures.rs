@@ -17,10 +17,14 @@ use super::fetcher::MetadataFetcher;
 use super::refreshes::ClientRefreshes;
 use crate::content::Url;
 use crate::family::{classify_url, signature_of_package, signed_package};
-use crate::fetch::{ActiveDownloads, FetchComponents, FetchPlanner, NodeHandles, PeerFetcher};
+use crate::fault::Fault;
+use crate::fetch::{
+    ActiveDownloads, FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, NodeHandles, PeerFetcher,
+};
 use crate::os::tasks;
 use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations};
 use crate::rules::FetchPurpose;
+use crate::rules::packages::RequestDirectives;
 use crate::store::{CacheEntry, Store};
 
 /// RFC 2606 reserves the domain, so no repository can have these URLs.
@@ -64,6 +68,33 @@ impl SubstituteSignatures {
                 this.cache_as_substitute(&entry, substitute).await;
             }
         });
+    }
+
+    /// Downloads the signature at `url` as the `substitute`, unless this node has that. An earlier copy under `url` may
+    /// belong to another build of the package.
+    ///
+    /// # Errors
+    /// Fails if upstream does not deliver the signature.
+    pub(crate) async fn download_substitute(&self, url: &Url, substitute: Url) -> Result<(), Fault> {
+        if let Ok(Some(_)) = self.store.lookup(substitute.key_hash()).await {
+            return Ok(());
+        }
+        let resolved = self.repos.resolve(url);
+        let expected = classify_url(&resolved.key).expected_content();
+        let needed = self.planner.requirement_for(&resolved.key, expected, RequestDirectives::default());
+        let fetch = self.planner.new_fetch_for(resolved, needed.requiring_new_download(), FetchPurpose::Node);
+        let cached = self.store.lookup(fetch.key).await.unwrap_or_default();
+        let fetch = FetchRequest { cached: cached.clone(), ..fetch }.ignoring_validators();
+        let outcome = self.metadata.fetch(fetch).await.outcome;
+        let entry = match &outcome {
+            FetchOutcome::Downloading(download) => download.wait_until_stored().await,
+            FetchOutcome::Replaced(entry) => Some(entry.clone()),
+            FetchOutcome::Revalidated => cached,
+            _ => None,
+        };
+        let fault = || outcome.into_fault(url).unwrap_or_else(|| Fault::internal("the node could not cache it"));
+        self.cache_as_substitute(&entry.ok_or_else(fault)?, substitute).await;
+        Ok(())
     }
 
     /// Returns the URL under which the site may have a substitute for the signature at `url`. If it has none, the other

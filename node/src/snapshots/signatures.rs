@@ -21,6 +21,9 @@ use crate::rules::supplier::find_supplier;
 use crate::store::{CacheEntry, Store};
 use crate::telemetry::{Outcome, Telemetry};
 
+/// How many mirrors the node itself asks for a signature.
+const ASKED_MIRRORS_MAX: usize = 3;
+
 /// The result of a request for a detached signature.
 pub(crate) enum SignatureOutcome {
     /// The cached signature of the stored metadata.
@@ -158,22 +161,27 @@ impl SignatureFinder {
         if is_cached().await {
             return Ok(());
         }
-        // Every mirror of an unsigned repository would otherwise be asked.
         if let Ok(Some(metadata)) = self.store.lookup(top_level.key_hash()).await
             && let Some(supplier) = find_supplier(&metadata.head.headers, &metadata_urls(&fetch))
         {
-            fetch.sources.retain(|source| source.as_str().starts_with(supplier.as_str()));
+            fetch.sources.sort_by_key(|source| !source.as_str().starts_with(supplier.as_str()));
         }
-        let found = self.find_signature(top_level, fetch, None).await;
-        if is_cached().await {
-            return Ok(());
+
+        // One fetch would ask every mirror of an unsigned repository, so the first mirror that responds decides.
+        let mut fault = Fault::internal("the mirror has not confirmed that the signature belongs to the metadata");
+        for source in fetch.sources.iter().take(ASKED_MIRRORS_MAX) {
+            let single = FetchRequest { sources: vec![source.clone()], ..fetch.clone() };
+            let found = self.find_signature(top_level, single, None).await;
+            if is_cached().await {
+                return Ok(());
+            }
+            let Some(SignatureOutcome::Fetched(SharedOutcome { outcome, .. })) = found else { continue };
+            fault = outcome.into_fault(&url).unwrap_or(fault);
+            if fault.is_absence_of_file() {
+                break;
+            }
         }
-        let outcome = if let Some(SignatureOutcome::Fetched(shared)) = found { Some(shared.outcome) } else { None };
-        Err(match outcome {
-            Some(FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault)) => fault,
-            Some(FetchOutcome::SmallResponse(it)) => Fault::from_http_status(url.authority(), it.status, &it.headers),
-            _ => Fault::internal("the mirror has not confirmed that the signature belongs to the metadata"),
-        })
+        Err(fault)
     }
 
     /// Returns whether the signature that `fetch` has just obtained belongs to `metadata`. Without a keyring, it does if

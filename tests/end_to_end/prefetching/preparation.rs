@@ -79,6 +79,27 @@ fn every_server_gets_the_signatures_and_the_file_lists_that_no_client_has_reques
 }
 
 #[test]
+#[ignore = "needs tests/install-dependencies"]
+fn prepared_pacman_package_gets_its_current_signature_and_not_an_earlier_copy() {
+    let (origin, tree) = (Origin::start(), tempfile::tempdir().unwrap());
+    let package = create_pacman_repository(tree.path());
+    origin.serve_directory(&tree.path().join("repo"));
+    let path = format!("/{}.sig", package.file_name().unwrap().display());
+    let node = Node::start(&[origin.address()], "");
+    origin.put(&path, Page::new(b"of an earlier build".to_vec()));
+    assert_eq!(node.get(&origin.url(&path)).status, 200);
+    node.wait_for_objects(1);
+    origin.put(&path, Page::new(b"of this build".to_vec()));
+    assert_eq!(node.get(&origin.url("/lab.db")).status, 200);
+    let (code, output) = run_prefetch_command(&node, &["run", "imirror-hello"]);
+    assert_eq!(code, 0, "{output}");
+
+    run_command(&mut node.command(&["offline"]));
+    let kept = format!("/-/kept/1/{}/-file-{path}", origin.address());
+    assert_eq!(node.request("GET", &kept, &node.address(), &[]).body, b"of this build");
+}
+
+#[test]
 fn unknown_and_oversized_packages_are_refused_before_any_download() {
     let origin = Origin::start();
     publish_repository(&origin, 1, &[package("inkscape", 1, "", 1000), package("huge", 1, "", 6 << 20)]);
