@@ -16,7 +16,8 @@ use tokio_rustls::TlsAcceptor;
 #[derive(Debug)]
 struct SiteCertificates(Vec<(SiteKey, Arc<CertifiedKey>)>);
 
-/// Returns an acceptor that proves the key for which a client asks. Any other client gets the first of `keys`.
+/// Returns an acceptor that proves the key for which a client asks. Any other client gets the first of `keys`. curl
+/// cannot ask for a key, so its pin stops working when the token changes.
 pub(super) fn acceptor<'a>(keys: impl Iterator<Item = &'a SigningKey>) -> anyhow::Result<TlsAcceptor> {
     let provider = Arc::new(PreferredCipher::detect().crypto_provider());
     let mut certificates = Vec::new();

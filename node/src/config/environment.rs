@@ -53,6 +53,7 @@ fn is_set_by_administrator(raw: &RawSettings, key: &str) -> bool {
     raw.settings.get(key).is_some_and(|setting| setting.origin.is_administrator())
 }
 
+/// The variable `no_proxy` applies only to a proxy from the environment, and `upstream.no_proxy` overrides it.
 fn apply_exceptions(raw: &mut RawSettings, environment: &ProcessEnvironment) {
     if is_set_by_administrator(raw, no_proxy::KEY) {
         return;

@@ -1,4 +1,5 @@
-//! Finds the content that this node can send to a peer, and downloads it if another zone delegates that.
+//! Finds the content that this node can send to a peer, and downloads it if another zone delegates that. Reading a
+//! cached file for a peer does not count as a use for eviction.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! A lagging mirror can have different content under the same file name, so such files are requested first from the mirror
 //! that has the served version of the repository's top-level metadata.
+//!
+//! For any other file without a digest, the client's own mirror decides, unless it fails, lacks the file or is silent.
+//! The order of `upstreams` applies to files with a digest, to `aliases` and to `/NAME/`.
 
 use std::sync::Arc;
 use std::time::Duration;

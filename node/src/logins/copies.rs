@@ -40,7 +40,8 @@ pub(super) fn is_reusable(url: &Url, headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether `response` proves that `copy` is current. `has_sent_date` says whether the request had
-/// `If-Modified-Since`, which is the only condition that some CDNs evaluate.
+/// `If-Modified-Since`, which is the only condition that some CDNs evaluate. A 200 with the copy's validators and
+/// length is proof too.
 pub(super) fn confirms(copy: &CacheEntry, response: &UpstreamResponse, has_sent_date: bool) -> bool {
     let cached = &copy.head.headers;
     let names_version = response.headers.contains_key(ETAG) || is_identified_by_date(&copy.url);

@@ -307,7 +307,7 @@ impl Drop for DiscardOnDrop {
 }
 
 /// Drops a download's own `handle` a short time after its last reader has left. Until then, the request for the next
-/// range can join the download.
+/// range can join the download. An almost complete download finishes, and an abandoned one is never resumed.
 async fn release_when_abandoned(handle: &mut Option<Arc<Fetch>>, file: &PartialObject) -> ! {
     while let Some(fetch) = handle {
         let is_unread = timeout(ABANDONED_TRANSFER_TIME_MAX, fetch.was_read.notified()).await.is_err();

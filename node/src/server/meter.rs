@@ -337,6 +337,7 @@ impl Drop for ResponseRecorder {
             return;
         }
         self.set_waiting_for_data(false);
+        // A response that began at a peer and needed upstream for the rest counts as a miss.
         if self.outcome == Outcome::PeerHit
             && let Some(server) = self.download.as_ref().and_then(|download| download.upstream_supplier())
         {

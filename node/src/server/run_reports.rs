@@ -65,7 +65,8 @@ impl RunReports {
         lines.push_back(line);
     }
 
-    /// Responds with one line for each event of `run`, or with 204 if there was none.
+    /// Responds with one line for each event of `run`, or with 204 if there was none. The lines are `kept URL`, with
+    /// the URL on the first mirror, and `moved URL TARGET`.
     pub(super) fn report(&self, run: u64) -> ProxyResponse {
         let lines = self.0.lock();
         let own = lines.iter().filter(|line| line.run == run).take(LINES_PER_RESPONSE_MAX);

@@ -144,7 +144,8 @@ impl RequirementResolver {
     }
 
     /// Sets the checksum in `listed` that the metadata file at `url` must have if it belongs to a refresh by `client`. A
-    /// patch has its checksum in the list of patches.
+    /// patch has its checksum in the list of patches. A refresh gets the indexes of the stored metadata, or of the
+    /// fallback if it began with that.
     async fn apply_refresh(
         &self,
         url: &Url,

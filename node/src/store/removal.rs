@@ -52,7 +52,8 @@ impl Store {
         .await
     }
 
-    /// Like [`Self::remove_where`], but does not wait for the index, which may be unwritable.
+    /// Like [`Self::remove_where`], but does not wait for the index, which may be unwritable. The entries can then
+    /// return after a restart.
     pub async fn remove_without_waiting(
         &self,
         keys: Vec<KeyHash>,

@@ -56,7 +56,8 @@ fn split_user_agent(headers: &HeaderMap) -> Option<(&str, NonZeroU8)> {
     Some((agent, count.parse().ok()?))
 }
 
-/// Splits a `User-Agent` into the tool's own value and the number that a hook has given to this run.
+/// Splits a `User-Agent` into the tool's own value and the number that a hook has given to this run. The hook appends
+/// it in hexadecimal, as `imirror-run/RUN`.
 fn split_run(agent: &str) -> (&str, Option<u64>) {
     let agent = agent.rsplit_once(" imirror-parallel/").map_or(agent, |(agent, _)| agent);
     agent.rsplit_once(" imirror-run/").map_or((agent, None), |(agent, run)| (agent, u64::from_str_radix(run, 16).ok()))

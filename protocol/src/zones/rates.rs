@@ -1,4 +1,6 @@
 //! Measures transfer rates from completed downloads. All rates are in bytes per second.
+//!
+//! The rates do not distinguish mirrors, so a fast local mirror makes a zone's uplink look fast.
 
 use alloc::collections::VecDeque;
 use core::time::Duration;

@@ -35,6 +35,7 @@ pub(crate) struct PeerCopyFacts {
     /// The file's share of the cache size in whole percent, or zero if its size is unknown.
     pub(crate) percent_of_cache: u64,
     /// Whether anybody but an untrusted peer states the size. Such a peer could choose it to evict the whole cache.
+    /// Without a reliable size, a file of 1 % of the cache or more is written as a duplicate.
     pub(crate) has_reliable_size: bool,
 }
 

@@ -92,7 +92,8 @@ impl Download {
         is_forwarding && can_resume && !self.has_claimed_readers() && !self.spares_uplink()
     }
 
-    /// Returns whether all or most bytes come from a cached file within the site.
+    /// Returns whether all or most bytes come from a cached file within the site. Such a download does not pause, and
+    /// each range request waits for it until its own deadline.
     fn spares_uplink(&self) -> bool {
         let source = self.suppliers.lock().current.clone();
         source.is_assembled || (source.peer.is_some() && self.is_copy_of_cached_file())

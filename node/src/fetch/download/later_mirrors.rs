@@ -1,7 +1,8 @@
 //! The mirrors that a download's later clients have named.
 //!
 //! Any client can name a mirror, so these never write to the shared file. The scheduler only compares them with the
-//! download's source. If that source is silent or much slower, each of their clients leaves for an uncached stream.
+//! download's source. If that source is silent or much slower, each of their clients leaves for an uncached stream. A
+//! pause of the whole uplink can therefore cost the rest of the file once for each such client.
 
 use super::Download;
 use crate::content::Url;

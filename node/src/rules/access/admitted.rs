@@ -42,7 +42,8 @@ impl AccessRules {
         Ok(Admitted { facts: Arc::new(request), is_sent: false, referral: None })
     }
 
-    /// Admits a request for which a peer needs this node's uplink.
+    /// Admits a request for which a peer needs this node's uplink. The peer describes the request with its client's
+    /// address, the host that the client has named, and the kind of content.
     ///
     /// # Errors
     /// The same as for [`Self::decide`].

@@ -1,4 +1,7 @@
-//! Converts the totals in the index of an earlier release. `node/README.md` lists all differences of earlier data.
+//! Converts the totals in the index of an earlier release.
+//!
+//! All other differences in earlier entries are optional fields, so an upgrade rewrites no entry, and a read-only cache
+//! opens too. `tests/run releases::` opens the data of every release.
 
 use std::collections::HashMap;
 

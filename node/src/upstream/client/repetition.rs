@@ -45,6 +45,7 @@ pub(super) fn send_with_repetition<'a, F: Future<Output = Result<UpstreamRespons
             }
             Ok(response) => {
                 let retry_after = parse_retry_after(&response.headers, clock.now(), HONOURED_RETRY_AFTER_MAX);
+                // A futile pause is not repeated during the same outage, because it would delay every file.
                 let pause_max = if futile_pause.is_some() { Duration::ZERO } else { DEADLINE };
                 pause_before_repetition(response.status, retry_after.unwrap_or_default(), pause_max)
             }

@@ -312,6 +312,7 @@ impl Scheduler {
         }
     }
 
+    /// Only a digest lets the source change at any byte, so a file without one never leaves a source for being slow.
     fn source_to_measure(&self) -> Option<SourceId> {
         if self.properties.identity != Identity::Digest || self.steering.is_self_limited {
             return None;
