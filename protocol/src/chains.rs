@@ -1,4 +1,5 @@
-//! Relay chains, which deliver a file to a crowd of nodes in about the time of one copy.
+//! Relay chains, which deliver a file to a crowd of nodes in about the time of one copy. A *crowd* is many nodes or
+//! clients that request the same file at about the same time.
 //!
 //! The nodes that download a file at the same time form a chain. The first node, the *leader*, gets the file as it
 //! would if it were alone: from the peers that have it, through a server or another zone, or from upstream with the

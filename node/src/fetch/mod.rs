@@ -2,10 +2,39 @@
 //! the bytes. Concurrent requests for the same content share one fetch and one [`Download`]. The node owns both, so one
 //! client cannot slow or cancel them for another client.
 //!
-//! Each component has its own file, and can use only the state and the components in its fields.
+//! A *fetch* is the search for a peer or mirror that has a file. It ends with a response, which may start a download.
 //!
 //! This module returns a new version of top-level metadata (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`,
 //! and the caller decides when to serve it.
+//!
+//! # The sharing rule
+//!
+//! Clients share a download, but not its faults.
+//!
+//! 1. With a digest, all requests for a file share one fetch. Without one, only requests for the same mirror do
+//!    (`fetch/joining.rs`). A hook's request for metadata shares only a download of the version that it was offered.
+//! 2. A request waits for its own mirror as long as its client does. Everything else, such as a peer or an index, has
+//!    one deadline (`protocol/src/download/timeouts.rs`). Digests and keyrings are never skipped.
+//! 3. Each further request to a mirror stands for one that a client would have sent
+//!    (`protocol/src/download/attempts.rs`). A fault may cost as many bytes as the clients would have downloaded
+//!    directly, plus one copy.
+//!
+//! # Components
+//!
+//! Each component has its own file, and can use only the state and the earlier components in its fields.
+//!
+//! | subject | components |
+//! |---|---|
+//! | the required content and the plan | `FetchPlanner` |
+//! | cached files | `StoredCopies` finds them, `IntegrityChecker` examines them, and `Purger` removes them |
+//! | the order of mirrors, and their timeouts | `MirrorOrder`, `SilenceWatch` |
+//! | starting a download | `DownloadStarter`; `ConcurrentVersions` if another mirror is already sending the file |
+//! | requests to other nodes | `PeerFetcher`; `ZoneFetcher` for another node's uplink |
+//! | requests to mirrors | `KnownVersionFetcher` and `ZchunkFetcher` for `MirrorClient`; `ResponseEvaluator` judges |
+//! | searches among mirrors | `MirrorFetcher` for a file, `Revalidator` for a copy that is not stored |
+//! | the stages | `SourceFetcher` runs `PeerStageRunner`, and then `MirrorFetcher` |
+//! | sharing a fetch | `AttemptStarter`, `Fetcher` |
+//! | other callers | `PeerSupplier`, `FilePrefetcher`, `Rfc9111Fetcher` |
 
 mod attempts;
 mod concurrent_versions;
@@ -111,7 +140,7 @@ pub struct FetchComponents {
 }
 
 impl FetchComponents {
-    /// Creates the components in the order that ARCHITECTURE.md lists.
+    /// Creates the components in the order of their dependencies.
     pub fn new(node: &NodeHandles) -> Self {
         let planner = FetchPlanner::new(node);
         let copies = StoredCopies::new(node);

@@ -1,5 +1,9 @@
 //! Decides which of a peer's claims about a file count, before a download starts from that peer. A download that is
 //! already running takes even fewer claims from further peers (`download/continuation.rs`).
+//!
+//! A workstation cannot verify a peer's role, and trusts no peer. Besides this module, two checks enforce that:
+//! `protocol/src/cluster/dispatch.rs` and `cluster/queries.rs` filter messages and queries, and
+//! `fetch/download/open.rs` protects each client according to the download's least trusted source, its `Provenance`.
 
 use http::{HeaderMap, StatusCode};
 

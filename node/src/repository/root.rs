@@ -1,5 +1,8 @@
 //! Recognises and parses top-level metadata: the file in a repository that clients read first and that lists the other
 //! files, such as `InRelease` or `repomd.xml`.
+//!
+//! Top-level metadata is called a *root* in module names and, for compatibility, in JSON fields, metric labels and
+//! stored files.
 
 use std::io::{self, Read};
 

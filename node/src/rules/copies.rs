@@ -386,7 +386,7 @@ fn lifetime_from_upstream(copy: FileVersion<'_>) -> Duration {
     remaining_explicit_lifetime(copy.headers).unwrap_or_default().min(UPSTREAM_LIFETIME_MAX)
 }
 
-/// Describes a copy on this node or on a peer.
+/// Describes a copy on this node or on a peer. A *copy* is a file that is cached or still being downloaded.
 #[derive(Debug, Clone, Copy)]
 pub struct CopyFacts<'a> {
     /// The digest in this version is one that the copy has, or against which it is being verified.

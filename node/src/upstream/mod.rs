@@ -1,8 +1,18 @@
 //! The HTTP client for all requests to upstream servers and the parent proxy. Callers decide what to request.
 //!
-//! [`UpstreamComponents`] lists the components, and ARCHITECTURE.md follows a request through them. The other modules,
-//! such as `request`, `body`, `http_versions` and the queues in `limits`, are their parts and use no component.
+//! `UpstreamComponents` lists the components in the order of their dependencies. The other modules, such as `request`,
+//! `body`, `http_versions` and the queues in `limits`, are their parts and use no component.
 //! Silence alone never makes this module repeat a request; `fetch/attempts.rs` decides that.
+//!
+//! # A request to upstream
+//!
+//! 1. `Routes` admits the request, and later determines for each step whether it needs the parent proxy or a detour.
+//! 2. `UpstreamClient` follows redirects and adds registry tokens. Each of its requests takes the remaining steps.
+//! 3. `HostLimits` queues the request, and chooses a connection of its own, a pipeline or an HTTP/2 stream. Requests
+//!    that the node only forwards skip this step.
+//! 4. `HttpTransport` takes an idle connection, or has `Connector` open one, within the `ParentLimit` if it uses the
+//!    parent proxy. If that is slow, `Detours` tries another server. The transport then validates the response.
+//! 5. `HostHealth` records the result, and `UplinkChecks` sends the test requests.
 
 mod blocked;
 mod body;

@@ -1,4 +1,7 @@
 //! Decides whether a network client sees details or only totals, and handles the key that it can present.
+//!
+//! Visitors see only what three places list: `has_visitor_view` for endpoints, the `for_visitors` methods for fields,
+//! and `public_section` for the sections of a page.
 
 use std::time::Duration;
 

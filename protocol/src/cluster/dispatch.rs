@@ -1,4 +1,5 @@
-//! Decodes incoming messages and passes each to the component that handles it, unless the sender is not trusted with it.
+//! Decodes incoming messages and passes each to the component that handles it, unless the sender is not trusted with
+//! it. A new kind of message does not compile until this file states whether a workstation accepts it.
 
 use super::Cluster;
 use crate::identity::NodeId;

@@ -2,7 +2,8 @@
 //!
 //! An *attempt* is one request for the file, from the client's own URL. No further request is free: silence can be a
 //! scanning proxy, a queue or a thin link, and the next connection can reach a busier or an older server. Each attempt
-//! therefore stands for a request that a client would have sent without a node.
+//! therefore stands for a request that a client would have sent without a node. Metrics call every further attempt a
+//! *second attempt*.
 //!
 //! 1. The request that starts a download is the attempt of its client, so a lone client gets no other.
 //! 2. A client without an open attempt gets one after its deadline: whenever the file is silent, and once if it is slow.

@@ -13,6 +13,10 @@
 //! | read | `open.rs` admits the readers, `reader.rs` serves a client, and `relay.rs` serves a peer |
 //! | bypass the file | `stream.rs` gives one client a receiver of its own, for example at one of the `later_mirrors.rs` |
 //! | pause | `unread.rs` stops a download for which nobody waits, and `forwarded_ranges.rs` lets a client's range go first |
+//!
+//! If no source delivers, the partial file is kept, and a later fetch resumes it if that fetch goes upstream. If a
+//! write fails, each reader continues with a stream. If no file can be created, a trusted peer's response becomes a
+//! stream, an untrusted peer's is dropped, and upstream's is returned for `proxy/pass.rs`.
 
 mod active;
 mod connect;

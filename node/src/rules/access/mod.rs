@@ -1,5 +1,8 @@
 //! Decides what a client may reach. [`AccessRules::decide`] is the only place that applies the administrator's
 //! restrictions, for every [`Route`], on the client's own node and on a node that forwards the request.
+//!
+//! `server/admission.rs` describes each request. The node's own work, such as prefetching, is judged by the host in the
+//! cache key. `rules/access/internal.rs` also judges each upstream request, on a new or a reused connection.
 
 mod admitted;
 mod content;
