@@ -4,7 +4,7 @@
 //!     cargo run -p imirror-tests --example peer_figures -- [OBJECTS [NODES]]
 //!
 //! Set `IMIRROR_BIN` to measure another binary, such as a release build. This is a benchmark, so it reports timings
-//! without judging them. For the CPU time of a transfer, run `cargo bench -p imirror --bench peer_path`.
+//! without judging them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::net::SocketAddr;

@@ -186,15 +186,9 @@ impl Lan {
 
     /// Returns the number of bytes that host `index` has sent, including packet headers.
     pub fn bytes_sent_by(&self, index: usize) -> u64 {
-        self.sent_bytes_and_packets(index).0
-    }
-
-    /// Returns the numbers of bytes and packets that host `index` has sent.
-    pub fn sent_bytes_and_packets(&self, index: usize) -> (u64, u64) {
         let stats = self.shell("ip -json -stats link show dev \"p$1\"", &[&host_number(index)]);
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
-        let received = &stats[0]["stats64"]["rx"];
-        (received["bytes"].as_u64().unwrap(), received["packets"].as_u64().unwrap())
+        stats[0]["stats64"]["rx"]["bytes"].as_u64().unwrap()
     }
 
     /// Runs a shell script in the bridge's namespace and returns its output. There, the first host is `h1` and its

@@ -51,11 +51,6 @@ impl Nginx {
         Self::start(BENCHMARK_DIRECTIVES, location, None)
     }
 
-    /// Like [`Self::start_origin`], but listens on `address` instead of loopback.
-    pub fn start_origin_at(address: SocketAddr, location: &str) -> Self {
-        Self::start_at(address, BENCHMARK_DIRECTIVES, location, None)
-    }
-
     /// Starts a caching proxy for the web server at `origin`.
     pub fn start_cache(origin: SocketAddr) -> Self {
         Self::start(
@@ -67,15 +62,7 @@ impl Nginx {
     }
 
     fn start(http_directives: &str, location: &str, authority: Option<&CertificateAuthority>) -> Self {
-        Self::start_at(reserve_loopback_port(), http_directives, location, authority)
-    }
-
-    fn start_at(
-        address: SocketAddr,
-        http_directives: &str,
-        location: &str,
-        authority: Option<&CertificateAuthority>,
-    ) -> Self {
+        let address = reserve_loopback_port();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().display();
         let tls = authority.map_or(String::new(), |authority| {
