@@ -519,7 +519,8 @@ fn send_short_response(stream: &mut impl Write, status: u16, text: &str) -> bool
     stream.write_all(response.as_bytes()).is_ok()
 }
 
-pub(crate) fn read_request(reader: &mut impl BufRead) -> Option<RecordedRequest> {
+/// Reads one request. Returns `None` if the connection ends first.
+pub fn read_request(reader: &mut impl BufRead) -> Option<RecordedRequest> {
     let mut line = String::new();
     reader.read_line(&mut line).ok().filter(|n| *n > 0)?;
     let mut fields = line.split(' ');

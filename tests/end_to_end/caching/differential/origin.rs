@@ -1,10 +1,12 @@
 //! An origin that imitates the behaviour of unusual servers.
 
 use std::collections::HashMap;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use imirror_tests::origin::{RecordedRequest, read_request};
 
 /// The content, headers and quirks with which the test origin serves one path.
 #[derive(Debug, Clone)]
@@ -96,21 +98,7 @@ impl QuirkyOrigin {
 
     fn serve(&self, stream: TcpStream) -> std::io::Result<()> {
         let mut reader = BufReader::new(stream);
-        loop {
-            let mut line = String::new();
-            if reader.read_line(&mut line)? == 0 {
-                return Ok(());
-            }
-            let mut words = line.split(' ').map(ToOwned::to_owned);
-            let method = words.next().unwrap_or_default();
-            let path = words.next().unwrap_or_default();
-            let mut headers = HashMap::new();
-            loop {
-                let mut line = String::new();
-                reader.read_line(&mut line)?;
-                let Some((name, value)) = line.trim_end().split_once(':') else { break };
-                headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
-            }
+        while let Some(RecordedRequest { method, path, headers, .. }) = read_request(&mut reader) {
             let original_path = path.strip_prefix(REDIRECT_TARGET_PREFIX).unwrap_or(&path);
             let server = self.shared.lock().unwrap().served.get(original_path).cloned();
             let is_reusable = match server {
@@ -127,9 +115,10 @@ impl QuirkyOrigin {
                 }
             };
             if !is_reusable {
-                return Ok(());
+                break;
             }
         }
+        Ok(())
     }
 }
 
