@@ -6,6 +6,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::metadata::http_date;
 use crate::origin::Origin;
 use crate::signing_key::SigningKey;
 use crate::{find_files, pseudo_random_bytes, run_command, sha256_hex};
@@ -27,14 +28,19 @@ pub fn create_deb_repository_with_version(root: &Path, version: &str) -> PathBuf
     std::fs::write(build.join("usr/share/hello/data"), pseudo_random_bytes(1, 3_000_000)).unwrap();
     let package = root.join(format!("repo/pool/imirror-hello_{version}_all.deb"));
     run_command(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
+    index_deb_repository(&root.join("repo"));
+    package
+}
+
+/// Writes the metadata for the packages in `root/pool`.
+pub fn index_deb_repository(root: &Path) {
     let index_script = "mkdir -p dists/stable/main/binary-amd64 && \
         apt-ftparchive packages pool > dists/stable/main/binary-amd64/Packages && \
         gzip -k dists/stable/main/binary-amd64/Packages && \
         apt-ftparchive -o APT::FTPArchive::Release::Suite=stable -o APT::FTPArchive::Release::Components=main \
           -o APT::FTPArchive::Release::Architectures=amd64 -o APT::FTPArchive::Release::Acquire-By-Hash=no \
           release dists/stable > Release.new && mv Release.new dists/stable/Release";
-    run_command(Command::new("sh").args(["-c", index_script]).current_dir(root.join("repo")));
-    package
+    run_command(Command::new("sh").args(["-c", index_script]).current_dir(root));
 }
 
 /// Creates a Debian repository in `tree`, signed by `key.gpg` there. Clients would bypass the cache for an unsigned
@@ -88,7 +94,7 @@ pub fn publish_debs(root: &Path, day: u8, packages: &[PackageSpec<'_>]) {
 /// Serves the files under `root` with a modification date of `day` November 2025.
 pub fn serve_with_date(origin: &Origin, root: &Path, day: u8) {
     origin.serve_directory(root);
-    let date = format!("{}, {day:02} Nov 2025 10:11:12 GMT", ["Sat", "Sun"][usize::from(day - 1)]);
+    let date = format!("{} GMT", http_date(day));
     for file in find_files(root, "") {
         let path = format!("/{}", file.strip_prefix(root).unwrap().display());
         origin.put(&path, origin.page(&path).with_last_modified(&date));

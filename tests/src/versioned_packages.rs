@@ -1,8 +1,8 @@
 //! Publishes a Debian repository like that of [`crate::metadata`], whose packages have versions and dependencies.
 
-use crate::metadata::{PACKAGES_PATH, RELEASE_PATH};
-use crate::origin::{Origin, Page};
-use crate::{pseudo_random_bytes, sha256_hex};
+use crate::metadata::publish_deb_files;
+use crate::origin::Origin;
+use crate::pseudo_random_bytes;
 
 /// A package in the test repository.
 pub struct Package {
@@ -23,23 +23,7 @@ pub fn pool_path(name: &str, version: u8) -> String {
 
 /// Publishes a repository of `packages`, dated `day` November 2025.
 pub fn publish_repository(origin: &Origin, day: u8, packages: &[Package]) {
-    let paragraph = |Package { name, version, depends, body }: &Package| {
-        let path = &pool_path(name, *version)[3..];
-        let size = body.len();
-        let sha = sha256_hex(body);
-        format!(
-            "Package: {name}\nVersion: {version}\nArchitecture: amd64\nDepends: {depends}\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n"
-        )
-    };
-    let list: String = packages.iter().map(paragraph).collect();
-    let date = format!("{}, {day:02} Nov 2025 10:11:12", ["Sat", "Sun", "Mon", "Tue", "Wed"][usize::from(day - 1)]);
-    let sha = sha256_hex(list.as_bytes());
-    let len = list.len();
-    let release = format!("Suite: stable\nDate: {date} UTC\nSHA256:\n {sha} {len} main/binary-amd64/Packages\n");
-    let page = |body: Vec<u8>| Page::new(body).with_last_modified(&format!("{date} GMT"));
-    for Package { name, version, body, .. } in packages {
-        origin.put(&pool_path(name, *version), page(body.clone()));
-    }
-    origin.put(PACKAGES_PATH, page(list.into_bytes()));
-    origin.put(RELEASE_PATH, page(release.into_bytes()));
+    let files =
+        packages.iter().map(|it| (pool_path(it.name, it.version), &it.body[..], format!("Depends: {}\n", it.depends)));
+    publish_deb_files(origin, day, files);
 }

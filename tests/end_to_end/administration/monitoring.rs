@@ -5,9 +5,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use imirror_tests::metadata::{packages_paragraph, release_file};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::sha256_hex;
 
 fn deploy_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy").join(name)
@@ -91,14 +91,8 @@ fn token_in_a_url_is_redacted_everywhere() {
     let repo = format!("[repos.acme]\nupstreams = [\"{}\"]\n", origin.url(&base));
     let mut node = Node::new(reserve_loopback_port(), &[origin.address()], &repo).with_env_var("IMIRROR_LOG", "debug");
     node.run();
-    let list = format!(
-        "Package: a\nVersion: 1\nArchitecture: all\nFilename: pool/a_1_all.deb\nSize: 9\nSHA256: {}\n\n",
-        sha256_hex(b"something")
-    );
-    let sha = sha256_hex(list.as_bytes());
-    let len = list.len();
-    let release =
-        format!("Suite: s\nDate: Sat, 01 Nov 2025 10:11:12 UTC\nSHA256:\n {sha} {len} main/binary-amd64/Packages\n");
+    let list = packages_paragraph("pool/a_1_all.deb", b"something", "");
+    let release = release_file("Suite: s\nDate: Sat, 01 Nov 2025 10:11:12 UTC\n", &list);
     origin.put(&format!("{base}/dists/s/InRelease"), Page::new(release.into()));
     origin.put(&format!("{base}/dists/s/main/binary-amd64/Packages"), Page::new(list.into()));
     origin.put(&format!("{base}/pool/a_1_all.deb"), Page::new(b"something else than is promised".to_vec()));

@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, http_date, pool_path};
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, checksum_line, dated_page, http_date, packages_paragraph, pool_path,
+};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::package_managers::apt_command;
@@ -16,30 +18,21 @@ fn packages(day: u8) -> impl Iterator<Item = (String, String)> {
     (u16::from(day)..2000 + 2 * u16::from(day)).map(package)
 }
 
-fn entry(content: &[u8], name: &str) -> String {
-    format!(" {} {} {name}\n", sha256_hex(content), content.len())
-}
-
 /// Publishes the repository of `day`, with a patch for each earlier day. `dir` keeps the indexes of those days. Like
 /// Debian's, a repository with merged patches also has `by-hash` URLs.
 fn publish(origin: &Origin, dir: &Path, day: u8, are_merged: bool) {
-    let put = |path: &str, body: &[u8]| {
-        origin.put(path, Page::new(body.into()).with_last_modified(&format!("{} GMT", http_date(day))));
-    };
+    let put = |path: &str, body: &[u8]| origin.put(path, dated_page(day, body));
     let put_index_file = |suffix: &str, body: &[u8]| {
         let path = format!("{PACKAGES_PATH}{suffix}");
         let by_hash = format!("{}/by-hash/SHA256/{}", path.rsplit_once('/').unwrap().0, sha256_hex(body));
         [by_hash, path].iter().for_each(|path| put(path, body));
-        entry(body, &format!("main/binary-amd64/Packages{suffix}"))
+        checksum_line(body, &format!("main/binary-amd64/Packages{suffix}"))
     };
     let output = |script: String| Command::new("sh").current_dir(dir).args(["-c", &script]).output().unwrap().stdout;
     let mut index = String::new();
     for (name, body) in packages(day) {
         let path = pool_path(&name);
-        let size = body.len();
-        let digest = sha256_hex(body.as_bytes());
-        index += &format!("Package: {name}\nVersion: 1\nArchitecture: amd64\nFilename: {}\n", &path[3..]);
-        index += &format!("Size: {size}\nSHA256: {digest}\n\n");
+        index += &packages_paragraph(&path[3..], body.as_bytes(), "");
         put(&path, body.as_bytes());
     }
     std::fs::write(dir.join(day.to_string()), &index).unwrap();
@@ -50,14 +43,14 @@ fn publish(origin: &Origin, dir: &Path, day: u8, are_merged: bool) {
         let diff = format!("diff -e {old} {new}");
         let compressed = output(format!("{diff} | gzip -n"));
         put_index_file(&format!(".diff/{name}.gz"), &compressed);
-        fields[0] += &entry(&output(format!("cat {old}")), &name);
-        fields[1] += &entry(&output(diff), &name);
-        fields[2] += &entry(&compressed, &format!("{name}.gz"));
+        fields[0] += &checksum_line(&output(format!("cat {old}")), &name);
+        fields[1] += &checksum_line(&output(diff), &name);
+        fields[2] += &checksum_line(&compressed, &format!("{name}.gz"));
     }
     let (precedence, by_hash) = if are_merged { ("X-Patch-Precedence: merged\n", "yes") } else { ("", "no") };
-    let list = format!("SHA256-Current:{}{}{precedence}", entry(index.as_bytes(), ""), fields.concat());
+    let list = format!("SHA256-Current:{}{}{precedence}", checksum_line(index.as_bytes(), ""), fields.concat());
     let files = [
-        entry(index.as_bytes(), "main/binary-amd64/Packages"),
+        checksum_line(index.as_bytes(), "main/binary-amd64/Packages"),
         put_index_file(".gz", &output(format!("gzip -n <{day}"))),
         put_index_file(".diff/Index", list.as_bytes()),
     ];
@@ -111,9 +104,9 @@ fn workstations_share_the_patch_that_their_own_metadata_lists() {
     // The second day replaces a patch under its name.
     for (day, index) in [(1, "binary-amd64/Packages"), (2, "binary-amd64/Packages"), (3, "cnf/Commands-amd64")] {
         let patch = pseudo_random_bytes(day.into(), 20_000);
-        let download = entry(&patch, &format!("{name}.gz"));
-        let list = format!("SHA256-History:\n{}SHA256-Download:\n{download}", entry(b"", name));
-        let listed = entry(list.as_bytes(), &format!("main/{index}.diff/Index"));
+        let download = checksum_line(&patch, &format!("{name}.gz"));
+        let list = format!("SHA256-History:\n{}SHA256-Download:\n{download}", checksum_line(b"", name));
+        let listed = checksum_line(list.as_bytes(), &format!("main/{index}.diff/Index"));
         let files = [
             (RELEASE_PATH.to_owned(), format!("Date: {} UTC\nSHA256:\n{listed}", http_date(day)).into_bytes()),
             (format!("/d/dists/stable/main/{index}.diff/Index"), list.into_bytes()),

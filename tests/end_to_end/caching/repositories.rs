@@ -2,11 +2,11 @@
 //! listed file is fetched from any mirror that has it.
 
 use std::path::Path;
-use std::process::Command;
 
 use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::metadata::{
-    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository, repomd_xml,
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pacman_database, pool_path, primary_xml,
+    publish_deb_repository, repomd_xml, tar_archive,
 };
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
@@ -255,14 +255,11 @@ fn file_that_can_change_under_its_name_is_revalidated_on_every_request() {
 #[test]
 fn package_removed_upstream_is_served_while_an_index_lists_it() {
     let origin = Origin::start();
-    let dir = TempDir::new().unwrap();
     let node = Node::start(&[origin.address()], "");
-    std::fs::write(dir.path().join("APKINDEX"), "P:b\nV:1.0-r0\nA:x86_64\nS:1000\n\n").unwrap();
-    let index = dir.path().join("APKINDEX.tar.gz");
-    run_command(Command::new("tar").arg("-C").arg(dir.path()).arg("-czf").arg(&index).arg("APKINDEX"));
+    let index = tar_archive(&[("APKINDEX", "P:b\nV:1.0-r0\nA:x86_64\nS:1000\n\n")]);
     let index_path = "/v3/main/x86_64/APKINDEX.tar.gz";
     let package = "/v3/main/x86_64/b-1.0-r0.apk";
-    origin.put(index_path, Page::new(std::fs::read(&index).unwrap()));
+    origin.put(index_path, Page::new(index));
     origin.put(package, Page::new(pseudo_random_bytes(1, 1000)));
     assert_eq!(node.get(&origin.url(index_path)).status, 200);
     node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 1);
@@ -482,15 +479,7 @@ fn dnf_with_two_mirrors_causes_one_download() {
 
 /// Publishes an RPM repository whose index lists `package`, if given.
 fn publish_rpm_repository(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
-    let package_element = package.map(|(path, body)| {
-        format!(
-            "<package type=\"rpm\"><name>a</name><arch>x86_64</arch><version epoch=\"0\" ver=\"1\" rel=\"1\"/>\
-             <checksum type=\"sha256\">{}</checksum><size package=\"{}\"/><location href=\"{path}\"/></package>",
-            sha256_hex(body),
-            body.len()
-        )
-    });
-    let index = format!("<metadata packages=\"0\">{}</metadata>", package_element.unwrap_or_default()).into_bytes();
+    let index = primary_xml(package.as_slice()).into_bytes();
     let repomd = repomd_xml(None, "repodata/primary.xml", &index);
     origin.put(&format!("{base}/repodata/primary.xml"), Page::new(index));
     origin.put(&format!("{base}/repodata/repomd.xml"), Page::new(repomd.into_bytes()));
@@ -603,25 +592,14 @@ fn package_digests_are_known_as_soon_as_a_pacman_database_arrives() {
     let one = Origin::start();
     let two = Origin::start();
     let node = Node::start(&[one.address(), two.address()], "");
-    let dir = TempDir::new().unwrap();
     for number in 0..12 {
         let body = pseudo_random_bytes(number, 20_000);
         let file = format!("a-{number}-1-x86_64.pkg.tar.zst");
-        let entry = dir.path().join(format!("a-{number}-1"));
-        std::fs::create_dir(&entry).unwrap();
-        let desc = format!(
-            "%FILENAME%\n{file}\n\n%NAME%\na\n\n%VERSION%\n{number}-1\n\n%ARCH%\nx86_64\n\n%CSIZE%\n{}\n\n%SHA256SUM%\n{}\n\n",
-            body.len(),
-            sha256_hex(&body)
-        );
-        std::fs::write(entry.join("desc"), desc).unwrap();
-        let database = dir.path().join("lab.db");
-        let mut tar = Command::new("tar");
-        run_command(tar.arg("-C").arg(dir.path()).arg("-czf").arg(&database).arg(entry.file_name().unwrap()));
+        let database = pacman_database(&[(&file, &body)]);
         let database_path = format!("/{number}/lab.db");
         let package = format!("/{number}/{file}");
         for origin in [&one, &two] {
-            origin.put(&database_path, Page::new(std::fs::read(&database).unwrap()));
+            origin.put(&database_path, Page::new(database.clone()));
             origin.put(&package, Page::new(body.clone()));
         }
         let get = |connection: &mut Connection, origin: &Origin, path: &str| {

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use imirror_tests::metadata::{packages_paragraph, primary_xml, release_file};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::package_managers::{apt_command, dnf_command};
 use imirror_tests::signing_key::SigningKey;
@@ -56,23 +57,11 @@ fn packages_of_generation(generation: u64, extension: &str, dir: &str) -> Vec<(S
 
 fn build_deb_repository(number: u64, key: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "deb", "/d/pool");
-    let stanza = |((path, body), name): (&(String, Vec<u8>), &&str)| {
-        let path = &path[3..];
-        let size = body.len();
-        let sha = sha256_hex(body);
-        format!(
-            "Package: {name}\nVersion: {number}\nArchitecture: amd64\nMaintainer: A <a@example.org>\nFilename: {path}\nSize: {size}\nSHA256: {sha}\nDescription: test\n\n"
-        )
-    };
-    let index: String = packages.iter().zip(&PACKAGE_NAMES).map(stanza).collect();
-    let name = "main/binary-amd64/Packages";
+    let index: String = packages.iter().map(|(path, body)| packages_paragraph(&path[3..], body, "")).collect();
     let date = run_command(Command::new("date").args(["-u", "-R", "-d", &format!("2025-11-01 +{number} minutes")]));
-    let release = format!(
-        "Origin: test\nSuite: stable\nCodename: stable\nComponents: main\nArchitectures: amd64\nAcquire-By-Hash: yes\nDate: {}UTC\nSHA256:\n {} {} {name}\n",
-        date.trim().trim_end_matches("+0000"),
-        sha256_hex(index.as_bytes()),
-        index.len()
-    );
+    let date = date.trim().trim_end_matches("+0000");
+    let fields = "Origin: test\nSuite: stable\nCodename: stable\nComponents: main\nArchitectures: amd64";
+    let release = release_file(&format!("{fields}\nAcquire-By-Hash: yes\nDate: {date}UTC\n"), &index);
     let path = format!("/d/dists/stable/main/binary-amd64/by-hash/SHA256/{}", sha256_hex(index.as_bytes()));
     RepositoryVersion {
         packages,
@@ -83,19 +72,7 @@ fn build_deb_repository(number: u64, key: &SigningKey) -> RepositoryVersion {
 
 fn build_rpm_repository(number: u64, _: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "rpm", "/r/Packages");
-    let package = |((path, body), name): (&(String, Vec<u8>), &&str)| {
-        let path = &path[3..];
-        let size = body.len();
-        let sha = sha256_hex(body);
-        format!(
-            r#"<package type="rpm"><name>{name}</name><arch>noarch</arch><version epoch="0" ver="{number}" rel="1"/><checksum type="sha256" pkgid="YES">{sha}</checksum><summary>t</summary><description>t</description><packager/><url/><time file="1" build="1"/><size package="{size}" installed="1" archive="1"/><location href="{path}"/><format><rpm:license>MIT</rpm:license><rpm:vendor/><rpm:group/><rpm:buildhost/><rpm:sourcerpm/><rpm:header-range start="1" end="2"/><rpm:provides><rpm:entry name="{name}" flags="EQ" epoch="0" ver="{number}" rel="1"/></rpm:provides></format></package>"#
-        )
-    };
-    let all: String = packages.iter().zip(&PACKAGE_NAMES).map(package).collect();
-    let index = format!(
-        r#"<?xml version="1.0"?><metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="{}">{all}</metadata>"#,
-        PACKAGE_NAMES.len()
-    );
+    let index = primary_xml(&Vec::from_iter(packages.iter().map(|(path, body)| (&path[3..], body))));
     let sha = sha256_hex(index.as_bytes());
     let path = format!("repodata/{sha}-primary.xml");
     let repomd = format!(

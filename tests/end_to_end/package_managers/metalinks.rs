@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use imirror_tests::http::{Response, request};
-use imirror_tests::metadata::repomd_xml;
+use imirror_tests::metadata::{primary_xml, repomd_xml};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
@@ -169,12 +169,7 @@ fn metadata_is_stale_while_its_metalink_cannot_be_refreshed() {
 const REPOMD_PATH: &str = "/r/repodata/repomd.xml";
 
 fn index_of_day(day: u8) -> String {
-    let digest = imirror_tests::sha256_hex(&[day]);
-    format!(
-        "<metadata><package type=\"rpm\"><name>a</name><arch>noarch</arch><version epoch=\"0\" ver=\"{day}\" rel=\"1\"/>\
-         <checksum type=\"sha256\">{digest}</checksum><size package=\"1\"/><location href=\"a-{day}-1.noarch.rpm\"/>\
-         </package></metadata>"
-    )
+    primary_xml(&[(format!("a-{day}-1.noarch.rpm"), [day])])
 }
 
 fn repomd_of_day(day: u8) -> Vec<u8> {

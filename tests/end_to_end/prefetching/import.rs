@@ -7,7 +7,7 @@ use std::process::Command;
 
 use imirror_common::digest::Algorithm;
 use imirror_common::hashing::digest_of;
-use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata};
+use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, release_file};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port, run_prefetch_command};
 use imirror_tests::origin::{Origin, Page};
@@ -15,7 +15,7 @@ use imirror_tests::package_managers::apt_get;
 use imirror_tests::repositories::create_deb_repository;
 use imirror_tests::site::start_site_with_config;
 use imirror_tests::versioned_packages::{package, publish_repository};
-use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
+use imirror_tests::{pseudo_random_bytes, run_command};
 use tempfile::TempDir;
 
 use super::fixtures::get;
@@ -107,8 +107,7 @@ fn imported_package_is_found_in_a_repository_that_lists_only_sha512() {
     let other = pseudo_random_bytes(2, 1000);
     let sha512_hex = |body: &[u8]| digest_of(Algorithm::Sha512, body).unwrap().hex();
     let list = paragraph("vlc", sha512_hex(&body)) + &paragraph("mc", sha512_hex(&other));
-    let release = format!("SHA256:\n {} {} main/binary-amd64/Packages\n", sha256_hex(list.as_bytes()), list.len());
-    origin.put(RELEASE_PATH, Page::new(release.into()));
+    origin.put(RELEASE_PATH, Page::new(release_file("", &list).into()));
     origin.put(PACKAGES_PATH, Page::new(list.into()));
     origin.put("/d/pool/mc_1_amd64.deb", Page::new(other.clone()));
     let node = Node::start(&[origin.address()], "");

@@ -3,10 +3,14 @@
 
 use std::process::Command;
 
-use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, repomd_xml};
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, packages_paragraph, pacman_database, primary_xml, release_file,
+    repomd_xml, tar_archive,
+};
 use imirror_tests::node::{Node, reserve_loopback_port, run_prefetch_command};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::package_managers::{apt_install, apt_update, dnf_install, package_downloaded_by_dnf};
+use imirror_tests::repositories::index_deb_repository;
 use imirror_tests::site::start_site_with_config;
 use imirror_tests::versioned_packages::{package, pool_path, publish_repository};
 use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
@@ -139,13 +143,7 @@ fn prepopulated_package_installs_with_its_dependencies_while_upstream_is_down() 
         let package = root.join(format!("pool/{name}_1.0_amd64.deb"));
         run_command(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
     }
-    let index_script = "mkdir -p dists/stable/main/binary-amd64 && \
-        apt-ftparchive packages pool > dists/stable/main/binary-amd64/Packages && \
-        gzip -k dists/stable/main/binary-amd64/Packages && \
-        apt-ftparchive -o APT::FTPArchive::Release::Suite=stable -o APT::FTPArchive::Release::Components=main \
-            -o APT::FTPArchive::Release::Architectures=amd64 release dists/stable > Release && \
-        mv Release dists/stable/Release";
-    run_command(Command::new("sh").args(["-c", index_script]).current_dir(&root));
+    index_deb_repository(&root);
     let origin = Origin::start();
     origin.serve_directory(&root);
     let node =
@@ -193,51 +191,26 @@ fn package_on_the_prepopulate_list_is_prefetched_before_the_first_client() {
 /// Publishes one repository in each of the four package formats under one mirror root. Returns the path and content of
 /// each repository's only package.
 fn publish_repository_of_each_family(origin: &Origin) -> [(String, Vec<u8>); 4] {
-    let tree = TempDir::new().unwrap();
     let deb = pseudo_random_bytes(1, 1000);
     let rpm = pseudo_random_bytes(2, 2000);
     let arch = pseudo_random_bytes(3, 3000);
     let apk = pseudo_random_bytes(4, 4000);
     let put = |path: &str, body: Vec<u8>| origin.put(path, Page::new(body));
-    let archive = |files: &[(&str, String)], name: &str| {
-        for (path, text) in files {
-            let path = tree.path().join(name).join(path);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
-        }
-        let names: Vec<&str> = files.iter().map(|(path, _)| *path).collect();
-        let file = tree.path().join(format!("{name}.tar.gz"));
-        run_command(Command::new("tar").arg("-czf").arg(&file).arg("-C").arg(tree.path().join(name)).args(names));
-        std::fs::read(file).unwrap()
-    };
 
-    let list = format!(
-        "Package: im-deb\nVersion: 1\nArchitecture: amd64\nFilename: pool/im-deb_1_amd64.deb\nSize: 1000\nSHA256: {}\n",
-        sha256_hex(&deb)
-    );
-    let sum = sha256_hex(list.as_bytes());
-    let release = format!("Suite: stable\nSHA256:\n {sum} {} main/binary-amd64/Packages\n", list.len());
-    put("/debian/dists/stable/InRelease", release.into_bytes());
+    let list = packages_paragraph("pool/im-deb_1_amd64.deb", &deb, "");
+    put("/debian/dists/stable/InRelease", release_file("Suite: stable\n", &list).into_bytes());
     put("/debian/dists/stable/main/binary-amd64/Packages", list.into_bytes());
 
     let fedora = "/fedora/linux/releases/44/Everything/x86_64/os";
-    let list = format!(
-        "<metadata packages=\"1\"><package type=\"rpm\"><name>im-rpm</name><arch>x86_64</arch><version epoch=\"0\" ver=\"1\" rel=\"1\"/>\
-         <checksum type=\"sha256\">{}</checksum><size package=\"2000\"/><location href=\"Packages/im-rpm-1-1.x86_64.rpm\"/></package></metadata>",
-        sha256_hex(&rpm)
-    );
+    let list = primary_xml(&[("Packages/im-rpm-1-1.x86_64.rpm", &rpm)]);
     let repomd = repomd_xml(None, "repodata/primary.xml", list.as_bytes());
     put(&format!("{fedora}/repodata/repomd.xml"), repomd.into_bytes());
     put(&format!("{fedora}/repodata/primary.xml"), list.into_bytes());
 
-    let desc = format!(
-        "%FILENAME%\nim-arch-1-1-x86_64.pkg.tar.zst\n\n%NAME%\nim-arch\n\n%VERSION%\n1-1\n\n%CSIZE%\n3000\n\n%SHA256SUM%\n{}\n\n%ARCH%\nx86_64\n",
-        sha256_hex(&arch)
-    );
-    put("/archlinux/core/os/x86_64/core.db", archive(&[("im-arch-1-1/desc", desc)], "core"));
-    let index = "P:im-apk\nV:1-r0\nA:x86_64\nS:4000\n\n".to_owned();
+    put("/archlinux/core/os/x86_64/core.db", pacman_database(&[("im-arch-1-1-x86_64.pkg.tar.zst", &arch)]));
+    let index = "P:im-apk\nV:1-r0\nA:x86_64\nS:4000\n\n";
     let main = "/alpine/latest-stable/main/x86_64";
-    put(&format!("{main}/APKINDEX.tar.gz"), archive(&[("DESCRIPTION", "x".into()), ("APKINDEX", index)], "main"));
+    put(&format!("{main}/APKINDEX.tar.gz"), tar_archive(&[("DESCRIPTION", "x"), ("APKINDEX", index)]));
 
     let packages = [
         ("/debian/pool/im-deb_1_amd64.deb".to_owned(), deb),

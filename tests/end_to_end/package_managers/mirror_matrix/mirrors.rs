@@ -1,15 +1,13 @@
 //! Two tiny repositories in three editions, and mirrors that serve them in a given state.
 
 use std::collections::BTreeMap;
-use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use imirror_tests::metadata::http_date;
+use imirror_tests::metadata::{http_date, packages_paragraph, pacman_database, primary_xml, release_file};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::signing_key::SigningKey;
-use imirror_tests::{run_command, sha256_hex};
-use tempfile::TempDir;
+use imirror_tests::{gzip, sha256_hex};
 
 pub(super) const REPOSITORIES: [&str; 2] = ["core", "extra"];
 
@@ -98,56 +96,27 @@ impl Publisher {
 
 /// The package managers only download these packages, so each needs only its format's magic number. The padding
 /// makes it longer than an error page, to which pacman applies the package's size as a limit.
-fn package(magic: &[u8], repository: &str, edition: u8, name: &str) -> Vec<u8> {
-    [magic, format!("\n{PACKAGE_MARK} {repository} {edition} {name}\n").as_bytes(), &[b'\n'; 2000]].concat()
+fn packages(magic: &[u8], repository: &str, edition: u8, path_of: impl Fn(&str) -> String) -> Files {
+    let mark = |name: &str| format!("\n{PACKAGE_MARK} {repository} {edition} {name}\n");
+    let package = |name: String| (path_of(&name), [magic, mark(&name).as_bytes(), &[b'\n'; 2000]].concat());
+    package_names(repository).map(package).collect()
 }
 
 fn deb_repository(repository: &str, edition: u8, key: &SigningKey) -> Files {
-    let mut packages = Files::new();
-    let mut index = String::new();
-    for name in package_names(repository) {
-        let path = format!("pool/{name}_{edition}_all.deb");
-        let content = package(b"!<arch>", repository, edition, &name);
-        index += &format!(
-            "Package: {name}\nVersion: {edition}\nArchitecture: all\nFilename: {path}\nSize: {}\nSHA256: {}\n\n",
-            content.len(),
-            sha256_hex(&content)
-        );
-        packages.push((path, content));
-    }
-
-    let index_path = "main/binary-amd64/Packages";
-    let release = format!(
-        "Suite: stable\nDate: {} UTC\nArchitectures: amd64\nComponents: main\nSHA256:\n {} {} {index_path}\n",
-        http_date(edition),
-        sha256_hex(index.as_bytes()),
-        index.len()
-    );
+    let packages = packages(b"!<arch>", repository, edition, |name| format!("pool/{name}_{edition}_all.deb"));
+    let index: String = packages.iter().map(|(path, content)| packages_paragraph(path, content, "")).collect();
+    let fields = format!("Suite: stable\nDate: {} UTC\nArchitectures: amd64\nComponents: main\n", http_date(edition));
     let metadata = vec![
-        ("dists/stable/InRelease".into(), key.clear_sign(&release)),
-        (format!("dists/stable/{index_path}"), index.into()),
+        ("dists/stable/InRelease".into(), key.clear_sign(&release_file(&fields, &index))),
+        ("dists/stable/main/binary-amd64/Packages".into(), index.into()),
     ];
     [metadata, packages].concat()
 }
 
 fn rpm_repository(repository: &str, edition: u8) -> Files {
-    let mut packages = Files::new();
-    let mut index =
-        format!("<metadata xmlns='http://linux.duke.edu/metadata/common' packages='{PACKAGES_PER_REPOSITORY}'>");
-    for name in package_names(repository) {
-        let path = format!("Packages/{name}-{edition}-1.noarch.rpm");
-        let content = package(b"\xed\xab\xee\xdb", repository, edition, &name);
-        index += &format!(
-            "<package type='rpm'><name>{name}</name><arch>noarch</arch><version epoch='0' ver='{edition}' rel='1'/>\
-             <checksum type='sha256' pkgid='YES'>{}</checksum><size package='{}'/><location href='{path}'/></package>",
-            sha256_hex(&content),
-            content.len()
-        );
-        packages.push((path, content));
-    }
-    index += "</metadata>";
-
-    let index = pack(&[("primary.xml".into(), index)], "gzip -n <primary.xml");
+    let path_of = |name: &str| format!("Packages/{name}-{edition}-1.noarch.rpm");
+    let packages = packages(b"\xed\xab\xee\xdb", repository, edition, path_of);
+    let index = gzip(primary_xml(&packages).as_bytes());
     let digest = sha256_hex(&index);
     let index_path = format!("repodata/{digest}-primary.xml.gz");
     let time = 1_760_000_000 + u64::from(edition) * 86_400;
@@ -161,33 +130,9 @@ fn rpm_repository(repository: &str, edition: u8) -> Files {
 }
 
 fn arch_repository(repository: &str, edition: u8) -> Files {
-    let mut packages = Files::new();
-    let mut descriptions = Vec::new();
-    for name in package_names(repository) {
-        let path = format!("{name}-{edition}-1-any.pkg.tar.zst");
-        let content = package(b"\x28\xb5\x2f\xfd", repository, edition, &name);
-        let description = format!(
-            "%FILENAME%\n{path}\n\n%NAME%\n{name}\n\n%VERSION%\n{edition}-1\n\n%CSIZE%\n{}\n\n%SHA256SUM%\n{}\n\n\
-             %ARCH%\nany\n\n",
-            content.len(),
-            sha256_hex(&content)
-        );
-        descriptions.push((format!("{name}-{edition}-1/desc"), description));
-        packages.push((path, content));
-    }
-    [vec![(format!("{repository}.db"), pack(&descriptions, "tar -cz */desc"))], packages].concat()
-}
-
-/// Returns the output of a shell command in a directory with `files`.
-fn pack(files: &[(String, String)], command: &str) -> Vec<u8> {
-    let dir = TempDir::new().unwrap();
-    for (path, text) in files {
-        let path = dir.path().join(path);
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, text).unwrap();
-    }
-    run_command(Command::new("sh").args(["-c", &format!("{command} >packed")]).current_dir(&dir));
-    std::fs::read(dir.path().join("packed")).unwrap()
+    let path_of = |name: &str| format!("{name}-{edition}-1-any.pkg.tar.zst");
+    let packages = packages(b"\x28\xb5\x2f\xfd", repository, edition, path_of);
+    [vec![(format!("{repository}.db"), pacman_database(&packages))], packages].concat()
 }
 
 pub(super) struct Mirror {

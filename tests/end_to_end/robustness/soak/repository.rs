@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 
+use imirror_tests::metadata::{packages_paragraph, release_file};
 use imirror_tests::netns::Host;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
@@ -107,10 +108,7 @@ impl Repository {
         let number = self.files.len();
         let body = pseudo_random_bytes(random.below(usize::MAX) as u64, len);
         let name = format!("pool/{}/p{number}_1_amd64.deb", number % DIRECTORY_COUNT);
-        let paragraph = format!(
-            "Package: p{number}\nVersion: 1\nArchitecture: amd64\nFilename: {name}\nSize: {len}\nSHA256: {}\n\n",
-            sha256_hex(&body)
-        );
+        let paragraph = packages_paragraph(&name, &body, "");
         let file = self.add_file(format!("/d/{name}"), body, number < BASE_PACKAGE_COUNT);
         self.packages.push((file, paragraph));
         if self.packages.len() > BASE_PACKAGE_COUNT + RECENT_PACKAGES_MAX {
@@ -126,10 +124,7 @@ impl Repository {
         let (packages, index): (Vec<_>, String) = self.packages.iter().cloned().unzip();
         let date = self.next_date();
         let digest = sha256_hex(index.as_bytes());
-        let len = index.len();
-        let release = format!(
-            "Suite: stable\nDate: {date} UTC\nAcquire-By-Hash: yes\nSHA256:\n {digest} {len} main/binary-amd64/Packages\n"
-        );
+        let release = release_file(&format!("Suite: stable\nDate: {date} UTC\nAcquire-By-Hash: yes\n"), &index);
         let index =
             self.add_file(format!("/d/dists/stable/main/binary-amd64/by-hash/SHA256/{digest}"), index.into(), false);
         let release = self.add_file(RELEASE_PATH.into(), release.into(), false);
