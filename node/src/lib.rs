@@ -10,8 +10,6 @@ pub mod fault;
 
 pub mod config;
 
-pub mod telemetry;
-
 pub mod content;
 
 pub mod family;
@@ -19,6 +17,8 @@ pub mod family;
 pub mod rules;
 
 pub mod repository;
+
+pub mod telemetry;
 
 pub mod store;
 

@@ -8,7 +8,6 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::proxy::privacy::without_path;
 use crate::telemetry::status::{ClientError, ClientNote, Health, SettingsStatus};
-use crate::upstream::host_and_port;
 
 /// If this many clients fail at the same server, an outdated source is no longer the likely cause. One machine can
 /// count twice, with its IPv4 and its IPv6 address.
@@ -51,7 +50,7 @@ fn dispensable_servers(repositories: Vec<Vec<String>>, works: impl Fn(&str) -> b
 
 /// Returns the `HOST:PORT` for the name of an outage, which can also be a URL.
 fn server_of_outage(name: &str) -> String {
-    Url::parse(name).map_or_else(|_| name.to_owned(), |url| host_and_port(&url))
+    Url::parse(name).map_or_else(|_| name.to_owned(), |url| url.host_and_port())
 }
 
 /// Describes a fault in the form of [`Health::unreachable`].
@@ -165,7 +164,7 @@ impl Components {
         let bases = self.generations.repository_statuses().into_iter().map(|(base, _)| base);
         let single = bases.filter(|base| self.repos.configured_name_for_url(base).is_none()).map(|base| vec![base]);
         let repositories =
-            named.chain(listed).chain(single).map(|mirrors| mirrors.iter().map(host_and_port).collect()).collect();
+            named.chain(listed).chain(single).map(|mirrors| mirrors.iter().map(Url::host_and_port).collect()).collect();
         dispensable_servers(repositories, |server| {
             !failed.contains(server) && self.upstream.host_health.has_responded_without_error(server)
         })
@@ -185,8 +184,8 @@ impl Components {
         let mut configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
         self.upstream.host_health.has_responded(server)
             || host.is_some_and(|host| self.telemetry.has_served_from_upstream_server(host))
-            || configured.any(|mirror| host_and_port(&mirror) == server)
-            || self.generations.repository_statuses().iter().any(|(base, _)| host_and_port(base) == server)
+            || configured.any(|mirror| mirror.host_and_port() == server)
+            || self.generations.repository_statuses().iter().any(|(base, _)| base.host_and_port() == server)
     }
 }
 

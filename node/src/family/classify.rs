@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::url_path::UrlPath;
 use super::{ExpectedChecksum, Family, images};
 use crate::content::{Digest, KeyHash, Url};
-use crate::telemetry::RequestedContentKind;
+use crate::rules::outcome::RequestedContentKind;
 
 pub(super) type PathClassification = Option<(ContentClass, Option<Digest>)>;
 

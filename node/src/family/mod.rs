@@ -50,7 +50,7 @@ use listing::RepositoryDirs;
 pub use listing::{MetadataListing, by_hash_path, index_identity};
 pub use magic::{first_bytes_match_file_type, is_html};
 pub use maven::{has_maven_layout, is_maven_version_list};
-pub use name_pattern::SearchPattern;
+pub use name_pattern::{SearchPattern, matches_wildcard_pattern};
 pub use naming::{file_name_has_version, package_arch_from_path, package_name_from_path, package_name_with_arch};
 pub use npm::NpmTarball;
 pub use ostree::is_libostree;

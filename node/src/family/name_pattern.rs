@@ -5,11 +5,11 @@
 //! could guess a secret in a URL one character at a time.
 
 use imirror_common::by_digest::DigestRequest;
+use imirror_common::privacy::redact_secrets_in_urls;
 
 use super::display_name::{display_name, package_or_image_name, percent_decode, split_authority_and_path};
 use super::{RegistryPath, ResourceKind, classify_url, package_name_from_path};
 use crate::content::Url;
-use crate::telemetry::redaction::redact_secrets_in_urls;
 
 /// A name, or part of a name, that a user searches for among the cached files. `*` stands for any text.
 #[derive(Debug, Clone)]
@@ -130,6 +130,11 @@ impl SearchPattern {
 
 fn fold_case_and_separators(text: &str) -> String {
     text.to_lowercase().replace(['_', '.'], "-")
+}
+
+/// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single character.
+pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
+    wildmatch::WildMatch::new(pattern).matches(name)
 }
 
 #[cfg(test)]

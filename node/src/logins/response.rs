@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue};
 use super::fetches::{Fetch, Stage};
 use crate::fault::Fault;
 use crate::proxy::{ProxyResponse, RemainingBodySegments, ResponseContent};
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 use crate::upstream::UpstreamResponse;
 
 const CHUNK_BYTES_MAX: u64 = 512 * 1024;

@@ -26,9 +26,9 @@ use crate::repository::{KnownRepositories, ResolvedUrl};
 use crate::rules::FetchPurpose;
 use crate::rules::build_files::{RecordedStatus, SILENCE_LIMIT, cache_url_for_request, may_be_alias, names_web_page};
 use crate::rules::hops::NodeHeaderIdentity;
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
 use crate::store::{NewObjectMetadata, Store};
-use crate::telemetry::Outcome;
 use crate::upstream::{HostHealth, Request, UplinkChecks, UpstreamClient, UpstreamComponents, resolve_reference};
 
 /// Serves the files of Maven, Gradle and npm.

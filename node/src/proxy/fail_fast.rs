@@ -35,6 +35,6 @@ pub(super) async fn fail_fast_for_ostree(
     response.filter(is_usable).unwrap_or_else(|| ProxyResponse {
         headers: HeaderMap::new(),
         content: ResponseContent::Empty,
-        ..ProxyResponse::text(StatusCode::NOT_FOUND, "", crate::telemetry::Outcome::Pass)
+        ..ProxyResponse::text(StatusCode::NOT_FOUND, "", crate::rules::outcome::Outcome::Pass)
     })
 }

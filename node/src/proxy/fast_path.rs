@@ -27,10 +27,10 @@ use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules;
 use crate::rules::access::RequestedUrl;
 use crate::rules::copies::{Permit, Requirement, judge_at};
+use crate::rules::outcome::Outcome;
 use crate::rules::quirks::is_above_repository_base;
 use crate::snapshots::{ClientRefreshes, WaitingRequest};
 use crate::store::{HotObject, Store};
-use crate::telemetry::Outcome;
 
 /// Maximum number of request lines for which a prepared response to a cache hit is kept. Each uses about a kilobyte.
 const FAST_PATH_ENTRIES_MAX: usize = 8192;

@@ -16,10 +16,10 @@ use crate::fetch::{DownloadReader, DownloadStarter, FetchComponents, FetchPlanne
 use crate::repository::KnownRepositories;
 use crate::rules::copies::Requirement;
 use crate::rules::hops::NodeHeaderIdentity;
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::resume::ContentRange;
 use crate::snapshots::ServedMetadata;
-use crate::telemetry::Outcome;
 use crate::upstream::{Request, RequestBody, Timeouts, UpstreamClient, UpstreamComponents, UpstreamResponse};
 
 /// Timeout for the headers of a pass-through response and for stalls in its body, similar to that of other proxies.

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::{ClientRequest, ProxyResponse};
 use crate::family::package_manager_for_user_agent;
 use crate::os::tasks;
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 
 /// How long a request waits before it is redirected.
 const REDIRECT_DELAY: Duration = Duration::from_secs(20);

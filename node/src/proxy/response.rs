@@ -20,9 +20,9 @@ use crate::fetch::{Download, DownloadReader};
 use crate::os::clock::CachedDateHeader;
 use crate::rules::copies::Permit;
 use crate::rules::hops::append_via;
+use crate::rules::outcome::Outcome;
 use crate::rules::version::has_several_etags;
 use crate::store::{Blob, CacheEntry, CachedResponseHead, Store};
-use crate::telemetry::Outcome;
 use crate::upstream::UpstreamBody;
 
 /// `Cache-Status` (RFC 9211).

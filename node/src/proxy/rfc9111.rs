@@ -27,10 +27,10 @@ use crate::os::tasks;
 use crate::repository::{KnownRepositories, ResolvedUrl};
 use crate::rules::build_files::all_cache_urls;
 use crate::rules::cache_control::Directives;
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{self, CacheDecision, FetchPurpose, FileVersion, RevalidationFailure, StoredResponse, Variants};
 use crate::store::{CacheEntry, Store};
-use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 
 /// Maximum number of times that a request repeats its cache lookup because a concurrent fetch changed the cache or

@@ -17,7 +17,7 @@ use crate::fetch::UpdateDelayReason;
 use crate::fetch::tests::handles_caching_in;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 use crate::upstream::Requester;
 
 const RELEASE_PATH: &str = "/d/dists/s/InRelease";

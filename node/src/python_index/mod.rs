@@ -28,14 +28,13 @@ use crate::os::tasks;
 use crate::proxy::privacy::has_credentials;
 use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, ProxyResponse, Responder, StoredContent};
 use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::rules::FetchPurpose;
 use crate::rules::copies::Requirement;
 use crate::rules::hops::NodeHeaderIdentity;
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::version::conditional_headers;
-use crate::rules::{hops, may_select_content, packages};
+use crate::rules::{FetchPurpose, hops, may_select_content, packages};
 use crate::store::{CacheEntry, NewObjectMetadata, Store};
-use crate::telemetry::Outcome;
 use crate::upstream::{Request, UpstreamClient, UpstreamResponse};
 
 /// The `Accept` values that are sent upstream for installers that support JSON and for those that support only HTML.

@@ -26,8 +26,8 @@ use crate::family::{RegistryPath, ResourceKind};
 use crate::fetch::{FetchComponents, FetchPlanner, NodeHandles, PeerFetcher};
 use crate::proxy::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
 use crate::rules::hops::NodeHeaderIdentity;
+use crate::rules::outcome::Outcome;
 use crate::store::Store;
-use crate::telemetry::Outcome;
 use crate::upstream::{HostHealth, UpstreamClient, registry_key};
 
 /// Serves the manifests, blobs and lists of container registries.

@@ -557,34 +557,4 @@ mod tests {
         assert!(!existing(0) && existing(1));
         assert_eq!(repos.repositories_with_mirror_lists().len(), CLIENT_MIRROR_LISTS_MAX);
     }
-
-    /// Each repository, and the path of a package in it. Two repositories are nested, and one name begins with another.
-    const REPOSITORIES: [(&str, &str); 5] = [
-        ("http://example.org/debian/", "pool/main/N/p_1_amd64.deb"),
-        ("http://example.org/debian-security/", "pool/updates/N/p_1_amd64.deb"),
-        ("http://example.org/debian/extra/", "pN_1_amd64.deb"),
-        ("http://example.org/pool/fedora/", "Packages/N/p-1-1.noarch.rpm"),
-        ("http://example.org/unlisted/", "x86_64/pN-1-1.x86_64.rpm"),
-    ];
-
-    proptest::proptest! {
-        #[test]
-        fn each_repository_gets_exactly_its_own_savings_from_all_nodes(
-            hits in proptest::collection::vec((0..3_usize, 0..5_usize, 0..5000_u32, 0..1_000_000_u64), 0..300),
-        ) {
-            let repos = KnownRepositories::new(&BTreeMap::new()).unwrap();
-            let names = Vec::from_iter(REPOSITORIES[..4].iter().map(|(name, _)| *name));
-            let mut expected = BTreeMap::from_iter(names.iter().map(|name| (*name, 0)));
-            let mut nodes = [(); 3].map(|()| crate::telemetry::RepositorySavings::default());
-            for (node, repository, package, bytes) in hits {
-                let (name, path) = REPOSITORIES[repository];
-                let url = Url::parse(&format!("{name}{}", path.replace('N', &package.to_string()))).unwrap();
-                nodes[node].add(&repos.savings_account_for(&url).unwrap(), bytes);
-                expected.entry(name).and_modify(|sum| *sum += bytes);
-            }
-            let mut site = crate::telemetry::RepositorySavings::default();
-            nodes.iter().for_each(|node| site.add_all(node));
-            proptest::prop_assert_eq!(site.by_repository(&names), expected);
-        }
-    }
 }

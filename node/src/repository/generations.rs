@@ -35,7 +35,7 @@ use super::ExpectedChecksum;
 use crate::content::Url;
 use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::family::{MetadataListing, by_hash_path};
-use crate::telemetry::status;
+use crate::os::clock::Timestamp;
 use pages::IndexPageDigests;
 use parsing::ActiveParses;
 pub use parsing::MetadataParseJob;
@@ -221,11 +221,11 @@ impl MetadataGenerations {
     }
 
     /// Returns the status of every known repository, together with the base URL of its packages.
-    pub fn repository_statuses(&self) -> Vec<(Url, status::TopLevelMetadataStatus)> {
+    pub fn repository_statuses(&self) -> Vec<(Url, TopLevelMetadataStatus)> {
         let state = self.read_state();
         let status = state.all_top_level_metadata().filter_map(|(base, url, top_level)| {
             let current = top_level.generations.first()?;
-            let top_level = status::TopLevelMetadataStatus {
+            let top_level = TopLevelMetadataStatus {
                 url: url.to_string(),
                 made: current.listing.published,
                 since: current.since,
@@ -331,6 +331,22 @@ impl GenerationsState {
 fn agreed_checksum<'a>(mut checksums: impl Iterator<Item = &'a ExpectedChecksum>) -> Option<ExpectedChecksum> {
     let first = checksums.next()?;
     checksums.all(|other| other.agrees_with(first)).then(|| first.clone())
+}
+
+/// A top-level metadata file of a repository, such as `repomd.xml` or `InRelease`.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct TopLevelMetadataStatus {
+    pub url: String,
+    /// The publication time that the current version of this metadata file states, in seconds since 1970.
+    pub made: Option<u64>,
+    /// When this node started serving the current version of this metadata file.
+    pub since: Timestamp,
+    /// The number of files listed in the parsed package indexes.
+    pub packages: u64,
+    /// The number of package indexes that have been parsed.
+    pub lists: u64,
+    /// The number of earlier versions of this metadata file that the node still remembers.
+    pub earlier: u64,
 }
 
 #[cfg(test)]

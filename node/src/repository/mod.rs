@@ -21,7 +21,7 @@ pub use crate::family::ExpectedChecksum;
 pub use configured::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
 pub use generations::{
     ContentId, ListedFile, MetadataGenerations, MetadataParseJob, PendingReplacement, RepositoryView, Standing,
-    TRACKED_REPOSITORIES_MAX, package_request_url, smallest_indexes_for_arch,
+    TRACKED_REPOSITORIES_MAX, TopLevelMetadataStatus, package_request_url, smallest_indexes_for_arch,
 };
 
 /// The cache key for a requested URL, and the upstream URLs from which its content can be fetched.

@@ -9,9 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::Range;
 
 use super::name_index::PackageNameIndex;
-use crate::family::MetadataFormat;
 use crate::family::relation::{Dependency, ProvidedName, Requirement};
-use crate::telemetry::text::matches_wildcard_pattern;
+use crate::family::{MetadataFormat, matches_wildcard_pattern};
 
 /// Maximum number of packages that dependency resolution selects. A full desktop with recommended packages has about
 /// four thousand.

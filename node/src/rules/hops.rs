@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue};
 
 use super::cache_control::split_list_members;
 use crate::fault::{Cause, Fault};
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 

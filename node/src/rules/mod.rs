@@ -37,6 +37,7 @@ pub mod cross_server;
 mod fetch_plan;
 pub mod hops;
 pub mod listed_versions;
+pub mod outcome;
 pub mod packages;
 mod provenance;
 pub mod quirks;

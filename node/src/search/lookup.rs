@@ -71,7 +71,7 @@ impl FileSearch {
         UrlLookupResult {
             url: without_own_labels(url.as_str()).to_owned(),
             key: resolved.key.to_string(),
-            class: crate::telemetry::RequestedContentKind::from(classified.class).label().into(),
+            class: crate::rules::outcome::RequestedContentKind::from(classified.class).label().into(),
             stored,
             copies_elsewhere: self.count_peers_with_file(&resolved.key),
             nodes,

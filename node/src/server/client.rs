@@ -53,9 +53,10 @@ use crate::registries::RegistryCache;
 use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::rules::access::PRIVATE_PATH;
 use crate::rules::hops::NodeHeaderIdentity;
+use crate::rules::outcome::{Outcome, RequestedContentKind};
 use crate::snapshots::RepositorySnapshots;
 use crate::store::Store;
-use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
+use crate::telemetry::Telemetry;
 use crate::upstream::{
     Connector, HostHealth, HttpTransport, RequestOrder, Routes, UnadmittedRequester, UplinkChecks, UpstreamClient,
     identify_client, original_parallelism,

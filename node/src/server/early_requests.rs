@@ -35,8 +35,8 @@ use crate::proxy::hook_target::HookRun;
 use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent};
 use crate::repository::signature::MetadataSignature;
 use crate::rules::carries_credentials;
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::RequestDirectives;
-use crate::telemetry::Outcome;
 use crate::upstream::run_of_request;
 
 /// How long after an early request its response can be used. A command may wait at a prompt for hours.

@@ -28,8 +28,8 @@ use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::signature::MetadataSignature;
 use crate::repository::{ResolvedUrl, root};
 use crate::rules::access::Route;
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::RequestDirectives;
-use crate::telemetry::Outcome;
 
 /// How long a mirror may be silent before a request for its top-level metadata is redirected. pacman gives up after ten
 /// seconds, and would then skip a mirror that is silent only for the node.

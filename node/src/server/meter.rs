@@ -14,11 +14,11 @@ use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::proxy::privacy::name_failed_private_request;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
+use crate::rules::outcome::{Outcome, RequestedContentKind, SquidHierarchy};
 use crate::telemetry::status::WaitCause;
 use crate::telemetry::waits::{NOTICEABLE_DELAY, ResponseTimes, TimedResponse};
-use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind, SquidHierarchy};
+use crate::telemetry::{AccessRecord, ByteSource};
 use crate::upstream::ClientPresence;
-use crate::upstream::host_and_port;
 
 /// Collects the details of one request and its response. When the recorder is dropped, it updates the metrics and
 /// writes the access log line.
@@ -357,7 +357,7 @@ impl Drop for ResponseRecorder {
             && let Some(cause) = self.fault.or(self.error_cause.as_deref())
         {
             let is_private = self.is_private() || self.content_kind == RequestedContentKind::Own;
-            let server = if is_private { None } else { self.target.upstream_url().map(host_and_port) };
+            let server = if is_private { None } else { self.target.upstream_url().map(Url::host_and_port) };
             service.telemetry.record_client_error(self.started, self.client.address, server, cause);
         }
         let now = service.clock.now();

@@ -8,7 +8,7 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::proxy::ProxyResponse;
 use crate::rules::access::PRIVATE_PATH;
-use crate::telemetry::{Outcome, RequestedContentKind};
+use crate::rules::outcome::{Outcome, RequestedContentKind};
 use crate::upstream::UnadmittedRequester;
 
 const SUBJECT: &str = "a private file";

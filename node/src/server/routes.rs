@@ -36,18 +36,16 @@ use crate::repository::{ResolvedUrl, metalink};
 use crate::rules::access::{
     AccessRequest, Content, PRIVATE_PATH, RequestedUrl, Route, Step, check_not_forwarding_private_file,
 };
-use crate::statistics::is_displayable_host_name;
+use crate::rules::outcome::{Outcome, RequestedContentKind};
 use crate::telemetry::status::RepositoryReport;
-use crate::telemetry::{Outcome, RequestedContentKind};
+use crate::telemetry::text::is_displayable_host_name;
 use crate::upstream::Timeouts;
 use crate::web::api::{self, RequestSender};
-use crate::web::assets;
-use crate::web::binary;
 use crate::web::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
 use crate::web::resolves::{ConnectionEnds, compare_addresses};
 use crate::web::response::{method_not_allowed, text_response};
-use crate::web::setup;
 use crate::web::viewer::{PresentedKeys, Viewer, Visibility};
+use crate::web::{assets, binary, setup};
 
 /// The resource or service that a request addresses.
 enum Destination {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::content::Url;
 use crate::proxy::ProxyResponse;
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 
 /// The limit for the lines of all runs. The oldest line is dropped first.
 const LINES_MAX: usize = 8192;

@@ -15,9 +15,9 @@ use crate::family::is_maven_version_list;
 use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::{ResolvedUrl, root};
 use crate::rules::access::Route;
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::stale_metadata::{MetadataKind, MetadataRequest, StaleCopyUse, UplinkState};
-use crate::telemetry::Outcome;
 use crate::upstream::run_of_request;
 
 const WITHHELD_METADATA_MESSAGE: &str = "The mirror is failing, and the cached copy of its metadata could hide the \

@@ -17,9 +17,10 @@ use crate::fetch::{
 use crate::os::clock::Clock;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::copies::{UpstreamResult, judge};
+use crate::rules::outcome::Outcome;
 use crate::rules::supplier::find_supplier;
 use crate::store::{CacheEntry, Store};
-use crate::telemetry::{Outcome, Telemetry};
+use crate::telemetry::Telemetry;
 
 /// How many mirrors the node itself asks for a signature.
 const ASKED_MIRRORS_MAX: usize = 3;

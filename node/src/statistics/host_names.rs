@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::telemetry::status::Status;
+use crate::telemetry::text::is_displayable_host_name;
 
 /// How long the result of a reverse DNS lookup is cached, even if it found no host name.
 const HOST_NAME_TTL: Duration = Duration::from_secs(1800);
@@ -25,9 +26,6 @@ const REVERSE_DNS_THREADS_MAX: u32 = 4;
 
 /// The maximum number of client addresses whose host names are cached.
 const CACHED_HOST_NAMES_MAX: usize = 32_768;
-
-/// The maximum length of a host name (RFC 1035, section 2.3.4).
-const HOST_NAME_LEN_MAX: usize = 253;
 
 type NamesByAddress = HashMap<IpAddr, (Option<String>, Instant)>;
 
@@ -99,13 +97,6 @@ impl ClientHostNames {
         addresses.reverse();
         addresses
     }
-}
-
-/// Returns whether a client's host name is safe to display. It must not contain unusual characters, or look like an
-/// IP address, which could be mistaken for the address of another client.
-pub(crate) fn is_displayable_host_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    (1..=HOST_NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed) && name.parse::<IpAddr>().is_err()
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ use crate::os::tasks;
 use crate::telemetry::Telemetry;
 use crate::telemetry::history::TotalsByNode;
 use crate::telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart, TwinEncounter, TwinOutcome};
-pub(crate) use host_names::{ClientHostNames, is_displayable_host_name};
+pub(crate) use host_names::ClientHostNames;
 use recorder::TrafficRecorder;
 use records::{ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
 use reports::{PEER_STATUS_REPORT_TIMEOUT, PeerStatusReports};

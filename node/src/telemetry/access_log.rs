@@ -309,7 +309,7 @@ impl OpenLogFile {
 mod tests {
     use super::*;
     use crate::os::clock::Timestamp;
-    use crate::telemetry::{Outcome, RequestedContentKind};
+    use crate::rules::outcome::{Outcome, RequestedContentKind};
 
     fn example_record(url: &str) -> AccessRecord<'_> {
         AccessRecord {

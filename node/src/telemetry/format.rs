@@ -196,7 +196,7 @@ fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::{Outcome, RequestedContentKind};
+    use crate::rules::outcome::{Outcome, RequestedContentKind};
     use proptest::prelude::*;
     use std::net::IpAddr;
     use std::time::Duration;

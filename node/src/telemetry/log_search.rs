@@ -8,9 +8,9 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::outcome::{Outcome, SquidHierarchy};
 use super::status::LoggedRequest;
 use crate::os::clock::Timestamp;
+use crate::rules::outcome::{Outcome, SquidHierarchy};
 
 /// The number of bytes that are searched at the end of each log file. This covers weeks of traffic on a busy node and
 /// takes a fraction of a second.
@@ -154,7 +154,8 @@ fn host_from_hierarchy_field(from: &str) -> Option<String> {
 mod tests {
     use super::*;
     use crate::config;
-    use crate::telemetry::{AccessRecord, RequestedContentKind, format};
+    use crate::rules::outcome::RequestedContentKind;
+    use crate::telemetry::{AccessRecord, format};
     use std::time::Duration;
 
     #[test]

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 
 use super::Telemetry;
 use super::exposition::MetricsPage;
-use super::status::{BYPASS_REASONS, Health, Problem, ProblemKind, Status, TopLevelMetadataStatus};
+use super::status::{BYPASS_REASONS, Health, Problem, ProblemKind, Status};
 use crate::os::clock::Timestamp;
 use crate::os::process;
+use crate::repository::TopLevelMetadataStatus;
 
 /// Counters for the traffic between this node and its peers since the node started.
 #[derive(Debug, Clone, Copy, Default)]
@@ -245,7 +246,8 @@ fn write_process_metrics(page: &mut MetricsPage) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::{ByteSource, RequestedContentKind};
+    use crate::rules::outcome::RequestedContentKind;
+    use crate::telemetry::ByteSource;
 
     #[test]
     fn every_sample_follows_its_family_header() {

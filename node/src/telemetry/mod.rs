@@ -10,7 +10,6 @@ mod format;
 pub mod history;
 mod log_search;
 pub mod metrics;
-pub mod outcome;
 pub mod reasons;
 mod recent_requests;
 pub mod redaction;
@@ -27,11 +26,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use access_log::AccessLog;
-pub use outcome::{Outcome, RequestedContentKind, SquidHierarchy};
 pub use status::{Status, TrafficSinceStart};
 
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
+use crate::rules::outcome::{Outcome, RequestedContentKind};
 use counter::{Counter, Metric, SingleLabelCounter};
 use failures::RecentFailures;
 use recent_requests::RecentRequests;

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 
 use super::status::RecentRequest;
-use super::{Outcome, RequestedContentKind};
 use crate::os::clock::Timestamp;
+use crate::rules::outcome::{Outcome, RequestedContentKind};
 
 /// The number of recent requests that each node keeps for the web UI.
 const RECENT_REQUESTS_MAX: usize = 30;

@@ -65,6 +65,8 @@ impl RedactSecrets for RepositorySavings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::content::Url;
+    use crate::repository::KnownRepositories;
 
     #[test]
     fn many_small_accounts_do_not_displace_a_large_one() {
@@ -73,5 +75,35 @@ mod tests {
         (0..10 * ACCOUNTS_MAX).for_each(|number| savings.add(&number.to_string(), 1));
         assert!(savings.0.len() <= ACCOUNTS_MAX);
         assert_eq!(savings.by_repository(&["debian"])["debian"], 1000);
+    }
+
+    /// Each repository, and the path of a package in it. Two repositories are nested, and one name begins with another.
+    const REPOSITORIES: [(&str, &str); 5] = [
+        ("http://example.org/debian/", "pool/main/N/p_1_amd64.deb"),
+        ("http://example.org/debian-security/", "pool/updates/N/p_1_amd64.deb"),
+        ("http://example.org/debian/extra/", "pN_1_amd64.deb"),
+        ("http://example.org/pool/fedora/", "Packages/N/p-1-1.noarch.rpm"),
+        ("http://example.org/unlisted/", "x86_64/pN-1-1.x86_64.rpm"),
+    ];
+
+    proptest::proptest! {
+        #[test]
+        fn each_repository_gets_exactly_its_own_savings_from_all_nodes(
+            hits in proptest::collection::vec((0..3_usize, 0..5_usize, 0..5000_u32, 0..1_000_000_u64), 0..300),
+        ) {
+            let repos = KnownRepositories::new(&BTreeMap::new()).unwrap();
+            let names = Vec::from_iter(REPOSITORIES[..4].iter().map(|(name, _)| *name));
+            let mut expected = BTreeMap::from_iter(names.iter().map(|name| (*name, 0)));
+            let mut nodes = [(); 3].map(|()| RepositorySavings::default());
+            for (node, repository, package, bytes) in hits {
+                let (name, path) = REPOSITORIES[repository];
+                let url = Url::parse(&format!("{name}{}", path.replace('N', &package.to_string()))).unwrap();
+                nodes[node].add(&repos.savings_account_for(&url).unwrap(), bytes);
+                expected.entry(name).and_modify(|sum| *sum += bytes);
+            }
+            let mut site = RepositorySavings::default();
+            nodes.iter().for_each(|node| site.add_all(node));
+            proptest::prop_assert_eq!(site.by_repository(&names), expected);
+        }
     }
 }

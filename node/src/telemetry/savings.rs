@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::Outcome;
 use super::client_system::SystemEvidence;
 use super::status::{
     ClientActivity, ClientNote, ClientStatistics, RefusedClient, RepositoryReport, SlowClient, UpstreamServerTraffic,
 };
 use super::waits::{ClientWaits, TimedResponse};
 use crate::os::clock::Timestamp;
+use crate::rules::outcome::Outcome;
 
 /// The maximum number of clients for which each table keeps statistics. When a table exceeds the limit, it drops the
 /// half of its clients that were seen longest ago.

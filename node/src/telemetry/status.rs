@@ -22,9 +22,11 @@ use std::collections::BTreeMap;
 use imirror_common::site_key::SiteKey;
 use serde::{Deserialize, Serialize};
 
+use super::RepositorySavings;
 use super::history::TrafficTotals;
-use super::{Outcome, RepositorySavings};
 use crate::os::clock::Timestamp;
+use crate::repository::TopLevelMetadataStatus;
+use crate::rules::outcome::Outcome;
 pub use address_tests::{AddressFailure, AddressKind, AddressTest};
 pub use bypass::{BYPASS_ADVICE, BYPASS_REASONS, BypassReason, RepositoryReport};
 pub(super) use client_activity::start_of_minute;
@@ -598,22 +600,6 @@ impl RepositoryStatus {
     pub fn package_count(&self) -> u64 {
         self.roots.iter().map(|top_level| top_level.packages).sum()
     }
-}
-
-/// A top-level metadata file of a repository, such as `repomd.xml` or `InRelease`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopLevelMetadataStatus {
-    pub url: String,
-    /// The publication time that the current version of this metadata file states, in seconds since 1970.
-    pub made: Option<u64>,
-    /// When this node started serving the current version of this metadata file.
-    pub since: Timestamp,
-    /// The number of files listed in the parsed package indexes.
-    pub packages: u64,
-    /// The number of package indexes that have been parsed.
-    pub lists: u64,
-    /// The number of earlier versions of this metadata file that the node still remembers.
-    pub earlier: u64,
 }
 
 /// The progress of the prefetcher, which downloads packages before clients request them.

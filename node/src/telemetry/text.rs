@@ -1,14 +1,20 @@
 //! Text helpers that the command line and the web UI share.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use super::waits::bytes_per_second;
 use crate::os::clock::Timestamp;
 pub use crate::os::terminal::{quote_for_shell, replace_control_character, replace_control_characters};
 
-/// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single character.
-pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
-    wildmatch::WildMatch::new(pattern).matches(name)
+/// The maximum length of a host name (RFC 1035, section 2.3.4).
+const HOST_NAME_LEN_MAX: usize = 253;
+
+/// Returns whether a client's host name is safe to display. It must not contain unusual characters, or look like an
+/// IP address, which could be mistaken for the address of another client.
+pub(crate) fn is_displayable_host_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    (1..=HOST_NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed) && name.parse::<IpAddr>().is_err()
 }
 
 /// A run of at least this many hexadecimal digits counts as a digest. MD5, the shortest in use, has 32.

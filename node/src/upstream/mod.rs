@@ -60,7 +60,7 @@ pub use limits::limiter::{ClientId, Parallelism, SMALL_FILE_BYTES_MAX};
 pub use limits::order::RequestOrder;
 pub use limits::requester::{ClientPresence, Requester, UnadmittedRequester};
 pub use redirect::{ReleaseRedirects, resolve_reference};
-pub use request::{Request, Timeouts, UpstreamResponse, host_and_port};
+pub use request::{Request, Timeouts, UpstreamResponse};
 pub use routes::Routes;
 pub use transport::HttpTransport;
 pub use uplink_checks::UplinkChecks;

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 
 use super::body::{BodySource, UpstreamBody};
 use super::connections::next_hop::NextHop;
-use super::connections::parent;
 use super::connections::pool::PoolRoute;
 use super::connections::tls::PrivateTls;
 use super::expectation::ResponseValidator;
@@ -176,9 +175,4 @@ impl OutgoingRequest<'_> {
 /// Returns the scheme, host and port of a URL, which identify its server.
 pub(super) fn origin_of(url: &Url) -> String {
     format!("{}://{}", url.scheme(), url.authority())
-}
-
-/// Returns the URL's `host:port`.
-pub fn host_and_port(url: &Url) -> String {
-    parent::format_host_and_port(url.host(), url.port())
 }

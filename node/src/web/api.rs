@@ -306,7 +306,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::cluster::site_keys::SiteSigningKeys;
     use crate::os::clock::Timestamp;
-    use crate::telemetry::Outcome;
+    use crate::rules::outcome::Outcome;
     use crate::telemetry::history::{TrafficHistory, TrafficRateSeries, TrafficTotals};
     use crate::telemetry::status::*;
     use crate::web::events::EventBroadcaster;

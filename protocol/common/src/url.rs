@@ -133,6 +133,15 @@ impl Url {
         }
     }
 
+    /// Returns `host:port`, even if the port is the scheme's default.
+    pub fn host_and_port(&self) -> String {
+        if self.host().contains(':') {
+            format!("[{}]:{}", self.host(), self.port())
+        } else {
+            format!("{}:{}", self.host(), self.port())
+        }
+    }
+
     /// Returns the path and query, as used in an origin-form request line.
     pub fn path_and_query(&self) -> &str {
         &self.text[usize::from(self.path)..]

@@ -18,10 +18,10 @@ use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorK
 use crate::content::{KeyHash, Url, is_same_origin};
 use crate::fault::{Cause, Fault};
 use crate::rules::copies::{Verdict, judge};
+use crate::rules::outcome::SquidHierarchy;
 use crate::rules::resume::{self, BodyPositionInFile};
 use crate::rules::{FileVersion, Provenance};
 use crate::store::{BlockHashes, ObjectId};
-use crate::telemetry::SquidHierarchy;
 use crate::upstream::{Request, Requester, UpstreamResponse};
 
 /// Maximum number of bytes that a rate-limited replication requests from a peer at once.

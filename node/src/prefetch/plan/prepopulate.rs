@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::{PlannedFile, PrefetchReason, planned_file_for_package, release_from_metadata_url};
-use crate::family::Family;
+use crate::family::{Family, matches_wildcard_pattern};
 use crate::repository::catalogue::{CatalogueSet, PackageCatalogue};
 use crate::repository::{ListedFile, RepositoryView, resolve};
-use crate::telemetry::text::matches_wildcard_pattern;
 
 /// Maximum number of packages that are reported as missing because `prepopulate` needs them but no repository has them.
 const REPORTED_MISSING_PACKAGES_MAX: usize = 100;

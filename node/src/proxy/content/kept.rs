@@ -19,10 +19,10 @@ use crate::family::{ContentClass, classify_url};
 use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent};
 use crate::repository::signature::MetadataSignature;
 use crate::repository::{ResolvedUrl, root};
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::version::date_header;
 use crate::store::CacheEntry;
-use crate::telemetry::Outcome;
 
 impl RepositoryContent {
     /// Serves the best of `candidates`, which request the same file from different mirrors. Among equals, that is the

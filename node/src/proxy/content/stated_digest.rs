@@ -14,9 +14,9 @@ use crate::family::{ContentClass, DigestOrigin, ExpectedChecksum, ExpectedConten
 use crate::fetch::facts_of_entry;
 use crate::proxy::{ClientRequest, ProxyResponse, StoredContent};
 use crate::rules::copies::{Permit, Requirement, judge};
+use crate::rules::outcome::Outcome;
 use crate::rules::packages::RequestDirectives;
 use crate::store::CacheEntry;
-use crate::telemetry::Outcome;
 
 /// The newest version of the `repomd.xml` at `url`, according to the metalink that the client has just downloaded.
 #[derive(Clone)]

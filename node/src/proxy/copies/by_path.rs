@@ -9,7 +9,7 @@ use crate::family::{ContentClass, ExpectedContent, VersionSelector};
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, ProxyResponse, StoredContent};
 use crate::rules::copies::{Requirement, UpstreamResult};
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 
 impl CopyFinder {
     /// Looks up a package in the client's repositories by its path alone, for a mirror from which no metadata has been

@@ -29,9 +29,10 @@ use crate::fetch::{
 use crate::os::clock::Clock;
 use crate::repository::{MetadataGenerations, root};
 use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
+use crate::rules::outcome::Outcome;
 use crate::snapshots::{RepositorySnapshots, SignatureOutcome};
 use crate::store::Store;
-use crate::telemetry::{Outcome, Telemetry};
+use crate::telemetry::Telemetry;
 use crate::upstream::{HostHealth, UpstreamComponents};
 
 /// Finds or fetches a copy, and prepares the responses for the fast path.

@@ -12,8 +12,8 @@ use crate::fault::Fault;
 use crate::fetch::Download;
 use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::rules::copies::{Permit, Requirement};
+use crate::rules::outcome::Outcome;
 use crate::rules::ranges::partial_length;
-use crate::telemetry::Outcome;
 
 impl CopyFinder {
     /// Returns `None` if this client must not get the download's unverified bytes.

@@ -11,7 +11,7 @@ use crate::fault::{Cause, Fault};
 use crate::fetch::Download;
 use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent, StoredContent};
 use crate::rules::copies::{Requirement, UpstreamResult, after_revalidation};
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 
 impl Responder {
     /// Reads all of `content`, whichever ranges were selected, and returns its chunks without copying them.

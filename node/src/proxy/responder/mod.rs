@@ -21,11 +21,12 @@ use crate::fetch::{AcceptedOffer, BufferedResponse, Download, NodeHandles, Opene
 use crate::os::clock::Clock;
 use crate::rules::copies::{Permit, Requirement, UpstreamResult, after_revalidation};
 use crate::rules::hops::{NodeHeaderIdentity, append_via};
+use crate::rules::outcome::{Outcome, SquidHierarchy};
 use crate::rules::ranges::partial_length;
 use crate::rules::{self, cross_server};
 use crate::snapshots::{ClientRefreshes, ServedMetadata};
 use crate::store::Store;
-use crate::telemetry::{Outcome, SquidHierarchy, Telemetry};
+use crate::telemetry::Telemetry;
 use crate::upstream::UpstreamResponse;
 use select::apply_conditions_and_ranges;
 

@@ -6,10 +6,10 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use crate::proxy::response::set_content_length;
 use crate::proxy::{ClientRequest, ProxyResponse, RemainingBodySegments, ResponseContent, range};
 use crate::rules::conditional::{self, PreconditionResult};
+use crate::rules::outcome::Outcome;
 use crate::rules::ranges::{RequestedRanges, requested_ranges};
 use crate::rules::resume::ContentRange;
 use crate::store::CachedResponseHead;
-use crate::telemetry::Outcome;
 
 /// The status, headers and body segments that were selected for a request.
 pub(super) struct SelectedResponseParts {

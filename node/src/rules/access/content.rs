@@ -7,9 +7,8 @@ use imirror_common::privacy::redact_secrets_in_urls;
 use serde::{Deserialize, Serialize};
 
 use crate::content::Url;
-use crate::family::{Family, RegistryPath, classify_url};
+use crate::family::{Family, RegistryPath, classify_url, matches_wildcard_pattern};
 use crate::rules::carries_credentials;
-use crate::telemetry::text::matches_wildcard_pattern;
 
 /// Patterns for the paths that package managers and installers download, but that no family recognises. They are
 /// separated by spaces, and include the files that apt-cacher-ng serves by default.

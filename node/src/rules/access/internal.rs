@@ -12,9 +12,10 @@ use percent_encoding::percent_decode_str;
 use super::{AccessRules, Admitted, Route, is_private_address, normalise};
 use crate::config::ClientNetwork;
 use crate::content::{Url, is_same_origin};
-use crate::family::{ContentClass, Family, RegistryPath, classify_url, is_python_project_page};
+use crate::family::{
+    ContentClass, Family, RegistryPath, classify_url, is_python_project_page, matches_wildcard_pattern,
+};
 use crate::rules::build_files::may_leave_its_directory;
-use crate::telemetry::text::matches_wildcard_pattern;
 
 /// Patterns for the names of repository files that no family recognises, in lower case and separated by spaces. A name
 /// that also suits a backup or a private key must be an `AmbiguousFile` in `family/magic.rs`.

@@ -10,11 +10,12 @@ use crate::family::{SearchPattern, classify_url, package_name_from_path};
 use crate::proxy::spelling::{canonical_spelling, common_spellings};
 use crate::repository::{KnownRepositories, MetadataGenerations, package_request_url};
 use crate::rules::build_files::{Form, RecordedStatus, without_own_labels};
+use crate::rules::outcome::Outcome;
 use crate::search::scan::Requester;
 use crate::store::{EntrySummary, Store};
 use crate::telemetry::redaction::redact_secrets_in_urls;
 use crate::telemetry::status::{Audience, LogEventKind, LoggedRequest, UrlLogEvent};
-use crate::telemetry::{Outcome, Telemetry, reasons};
+use crate::telemetry::{Telemetry, reasons};
 
 /// The maximum number of matching URLs that `imirror why` takes from the cache, and separately from the package
 /// indexes.

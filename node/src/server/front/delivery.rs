@@ -14,7 +14,7 @@ use super::login::{copied_headers, has_connection_bound_login};
 use crate::content::Url;
 use crate::rules::access::Route;
 use crate::server::client::ClientService;
-use crate::upstream::{Request, Requester, host_and_port};
+use crate::upstream::{Request, Requester};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DeliveryCheckResult {
@@ -66,7 +66,7 @@ pub(super) fn build_delivery_check_request(request: &RawMessageHeaders<'_>, url:
     let omitted: &[&str] =
         if has_connection_bound_login(request) { &["host", "proxy-authorization"] } else { &["host"] };
     // A client would open a tunnel, and the proxy may be unable to speak TLS itself.
-    let tunnel = url.is_https().then(|| host_and_port(url));
+    let tunnel = url.is_https().then(|| url.host_and_port());
     let start =
         tunnel.as_ref().map_or_else(|| format!("HEAD {} ", url.as_str()), |server| format!("CONNECT {server} "));
     let host = format!("\r\nHost: {}\r\n", tunnel.as_deref().unwrap_or(url.authority()));

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{SlowDownload, rfc3339};
 use crate::os::clock::Timestamp;
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 use crate::telemetry::waits::SERIES_MAX;
 
 /// The number of minutes with requests that are kept for each client.

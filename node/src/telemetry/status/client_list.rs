@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::{
     ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, RepositoryReport, SlowClient, Status,
 };
+use crate::family::matches_wildcard_pattern;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::telemetry::text::matches_wildcard_pattern;
 
 /// A client that has made no request for this long counts as silent.
 const SILENCE_MIN: Duration = Duration::from_secs(7 * 24 * 3600);

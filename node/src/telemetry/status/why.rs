@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{UrlLookupResult, rfc3339};
 use crate::os::clock::Timestamp;
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 use crate::telemetry::text::format_time_and_rate;
 
 /// The maximum number of past requests, and of log messages, that `imirror why` shows for each file.

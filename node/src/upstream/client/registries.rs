@@ -29,7 +29,7 @@ use crate::upstream::host_health::outages::parse_retry_after;
 use crate::upstream::host_health::{HostHealth, REGISTRY_RETRY_AFTER_MAX};
 use crate::upstream::limits::requester::Requester;
 use crate::upstream::redirect;
-use crate::upstream::request::{Request, Sender, Timeouts, UpstreamResponse, host_and_port};
+use crate::upstream::request::{Request, Sender, Timeouts, UpstreamResponse};
 
 const TRACKED_REGISTRIES_MAX: usize = 256;
 
@@ -125,7 +125,7 @@ impl RegistryClient {
             return client.send_and_record_health(request, Sender::Node).await;
         };
         let scope =
-            TokenScope { registry: host_and_port(&request.url), repository: registry_path.repository.to_owned() };
+            TokenScope { registry: request.url.host_and_port(), repository: registry_path.repository.to_owned() };
         if registry_path.kind == ResourceKind::Manifest
             && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*")
         {
@@ -210,14 +210,14 @@ impl RegistryClient {
             return Ok(response);
         }
         if !is_limited(&response) {
-            self.state.backoffs.remove(&host_and_port(&url));
+            self.state.backoffs.remove(&url.host_and_port());
             return Ok(response);
         }
         // Do not lengthen a pause that is already running, so that concurrent requests that all get a 429 count only
         // once.
         let backoff = || {
             let is_paused = !self.host_health.remaining_rate_limit_pause(&url).is_zero();
-            if is_paused { None } else { Some(self.state.next_backoff(host_and_port(&url))) }
+            if is_paused { None } else { Some(self.state.next_backoff(url.host_and_port())) }
         };
         if let Some(delay) = retry_after(&response).or_else(backoff) {
             let registry = url.host();
@@ -269,7 +269,7 @@ fn fetch_boxed(client: &UpstreamClient, request: Request) -> BoxFuture<'_, Resul
 
 /// Returns the key that identifies the container registry of `url`. All nodes compute the same key.
 pub fn registry_key(url: &Url) -> KeyHash {
-    KeyHash::of(host_and_port(url).as_bytes())
+    KeyHash::of(url.host_and_port().as_bytes())
 }
 
 async fn read_token_response(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {

@@ -10,7 +10,6 @@ use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
-use crate::upstream::request::host_and_port;
 
 /// How long an alarm outlasts its last failure if no probe would notice the recovery.
 pub(super) const UNPROBED_ALARM_TTL: Duration = Duration::from_secs(60);
@@ -42,7 +41,7 @@ impl FailingServers {
     pub(super) fn record_failure(&self, url: &Url, fault: Fault, now: Timestamp) {
         let mut servers = self.0.lock();
         servers.retain(|_, failures| now < failures.expires_at);
-        let server = host_and_port(url);
+        let server = url.host_and_port();
         let (mut files, mut metadata_count, mut silent_since) =
             servers.remove(&server).map(|it| (it.files, it.metadata_count, it.silent_since)).unwrap_or_default();
         if let Cause::NoResponse { waited_ms, .. } = fault.cause {
@@ -62,7 +61,7 @@ impl FailingServers {
     pub(super) fn record_success(&self, url: &Url) {
         let mut servers = self.0.lock();
         if !servers.is_empty()
-            && let Some(failures) = servers.get_mut(&host_and_port(url))
+            && let Some(failures) = servers.get_mut(&url.host_and_port())
         {
             failures.metadata_count = 0;
             if !is_metadata(url) {

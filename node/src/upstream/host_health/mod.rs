@@ -24,7 +24,7 @@ use super::connections::dial::is_no_connection;
 use super::connections::next_hop::NextHop;
 use super::connections::parent::EXCEPTION_ADVICE;
 use super::headers::{self, detach_headers_from_read_buffer};
-use super::request::{UpstreamResponse, host_and_port};
+use super::request::UpstreamResponse;
 use super::routes::{PARENT_PROXY_KEY_PREFIX, Routes};
 use crate::cluster::declarations::Declaration;
 use crate::content::Url;
@@ -106,7 +106,7 @@ impl HostHealth {
             records.remove(&(HealthRecordScope::Host, self.routes.first_hop_name(url.host(), url.port())));
         } else {
             // The node's own route works again, so a failure of the detours no longer matters.
-            let key = (HealthRecordScope::BlockPage, host_and_port(url));
+            let key = (HealthRecordScope::BlockPage, url.host_and_port());
             if records.unexpired_fault(&key).is_some_and(|fault| {
                 matches!(fault.cause, Cause::NoConnection { .. } | Cause::DestinationForbidden { .. })
             }) {
@@ -121,7 +121,7 @@ impl HostHealth {
                 records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL)
             }
         }
-        let server = host_and_port(url);
+        let server = url.host_and_port();
         self.mirror_records.end_silence(&server);
         self.failing_servers.end_silence(&server);
         self.stale_period.record_response(&server, &response.via, response.status);
@@ -152,7 +152,7 @@ impl HostHealth {
         // peer may still serve the requests for other hosts.
         let concerns_parent = has_no_connection && (fault.no_peer_reason.is_none() || !self.routes.takes_detours());
         let parent = if concerns_parent { self.parent_proxy_health_key(url) } else { None };
-        let host = (HealthRecordScope::Host, parent.unwrap_or_else(|| host_and_port(url)));
+        let host = (HealthRecordScope::Host, parent.unwrap_or_else(|| url.host_and_port()));
         if let Some(since) = self.records.record_failure(&host, fault, url) {
             headers::keep_only_health_probe_headers(&mut headers);
             detach_headers_from_read_buffer(&mut headers);
@@ -169,7 +169,7 @@ impl HostHealth {
 
     /// Records whether a download has failed. A 4xx status for an optional file shows nothing about the server.
     pub(super) fn record_download_status(&self, url: &Url, response: &UpstreamResponse) {
-        let key = (HealthRecordScope::ServerError, host_and_port(url));
+        let key = (HealthRecordScope::ServerError, url.host_and_port());
         let fault = || Fault::from_http_status(url.host(), response.status, &response.headers);
         if response.status.is_server_error() || is_overload_status(response.status) {
             self.record_end_of_download(url, Some(fault()));
@@ -246,7 +246,7 @@ impl HostHealth {
 
     /// Removes the failures of `url` and its server that were recorded during `period`, so that the next request is sent.
     pub fn forget_failures_during(&self, url: &Url, period: &RangeInclusive<Timestamp>) {
-        for key in [(HealthRecordScope::Url, url.to_string()), (HealthRecordScope::Host, host_and_port(url))] {
+        for key in [(HealthRecordScope::Url, url.to_string()), (HealthRecordScope::Host, url.host_and_port())] {
             let record = self.records.get(&key);
             if record.is_some_and(|it| !matches!(it.health, ServerHealth::Responding) && period.contains(&it.since)) {
                 self.records.remove(&key);
@@ -261,7 +261,7 @@ impl HostHealth {
 
     /// Like [`Self::is_route_down`], but only for the server itself.
     pub(super) fn is_host_down(&self, url: &Url) -> bool {
-        self.records.fault_if_host_down(&(HealthRecordScope::Host, host_and_port(url))).is_some()
+        self.records.fault_if_host_down(&(HealthRecordScope::Host, url.host_and_port())).is_some()
     }
 
     /// Like [`Self::is_route_down`], but an expired record counts too.
@@ -286,7 +286,7 @@ impl HostHealth {
 
     /// Returns when the server of `url` last responded, unless that was long ago or the server has failed since.
     pub(super) fn responded_at(&self, url: &Url) -> Option<Timestamp> {
-        let record = self.records.get(&(HealthRecordScope::Host, host_and_port(url)))?;
+        let record = self.records.get(&(HealthRecordScope::Host, url.host_and_port()))?;
         matches!(record.health, ServerHealth::Responding).then_some(record.since)
     }
 
@@ -294,7 +294,7 @@ impl HostHealth {
     /// still be served.
     pub fn begin_or_continue_stale_period(&self, url: &Url) -> bool {
         let now = self.clock.now();
-        let server = host_and_port(url);
+        let server = url.host_and_port();
         let record = self.records.get(&(HealthRecordScope::Host, server.clone()));
         let since = record.filter(|it| matches!(it.health, ServerHealth::Fault(_))).map_or(now, |it| it.since);
         now < self.stale_period.begin_or_continue(&server, since)
@@ -322,7 +322,7 @@ impl HostHealth {
 
     /// Returns whether the latest download from the server of `url` has got a 5xx status.
     pub(super) fn has_recent_server_error(&self, url: &Url) -> bool {
-        let fault = self.records.unexpired_fault(&(HealthRecordScope::ServerError, host_and_port(url)));
+        let fault = self.records.unexpired_fault(&(HealthRecordScope::ServerError, url.host_and_port()));
         fault.is_some_and(|fault| matches!(fault.cause, Cause::Status { status: 500.., .. }))
     }
 
@@ -374,7 +374,7 @@ impl HostHealth {
     /// Records that this URL's host sent content that does not match the repository's checksum.
     pub fn record_wrong_content_from_host(&self, url: &Url, fault: &Fault) {
         self.records.insert(
-            (HealthRecordScope::WrongContent, host_and_port(url)),
+            (HealthRecordScope::WrongContent, url.host_and_port()),
             ServerHealth::Fault(fault.clone()),
             HEALTH_RECORD_TTL,
         );
@@ -382,7 +382,7 @@ impl HostHealth {
 
     /// Returns whether this URL's host has recently sent content with a wrong checksum.
     pub fn has_host_sent_wrong_content(&self, url: &Url) -> bool {
-        self.records.get(&(HealthRecordScope::WrongContent, host_and_port(url))).is_some()
+        self.records.get(&(HealthRecordScope::WrongContent, url.host_and_port())).is_some()
     }
 
     /// Lists the hosts that are tried last because their content did not match a checksum or a signature.
@@ -392,19 +392,19 @@ impl HostHealth {
 
     /// Records a weakness of the server of `url`, for all its paths.
     pub fn record_weakness(&self, url: &Url, weakness: MirrorWeakness) {
-        self.mirror_records.insert(host_and_port(url), weakness, self.clock.now());
+        self.mirror_records.insert(url.host_and_port(), weakness, self.clock.now());
     }
 
     /// Records that a request for `url` has got no response since `asked_at`, unless its server has responded to another
     /// request meanwhile. The server's next response ends the silence.
     pub fn record_silence(&self, url: &Url, asked_at: Timestamp) {
         let has_responded = || self.responded_at(url).is_some_and(|responded_at| responded_at > asked_at);
-        self.mirror_records.insert_unless(host_and_port(url), MirrorWeakness::Silent, self.clock.now(), has_responded);
+        self.mirror_records.insert_unless(url.host_and_port(), MirrorWeakness::Silent, self.clock.now(), has_responded);
     }
 
     /// Returns whether the server of `url` has recently shown `weakness`.
     pub fn has_weakness(&self, url: &Url, weakness: MirrorWeakness) -> bool {
-        self.mirror_records.contains(&host_and_port(url), weakness, self.clock.now())
+        self.mirror_records.contains(&url.host_and_port(), weakness, self.clock.now())
     }
 
     /// Lists the mirrors that have an unexpired weakness, sorted by name.
@@ -415,7 +415,7 @@ impl HostHealth {
     /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
     /// page instead of a package.
     pub fn record_proxy_block_page(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
-        let key = (HealthRecordScope::BlockPage, host_and_port(url));
+        let key = (HealthRecordScope::BlockPage, url.host_and_port());
         match blocked::detect_block_page(self.routes.parent_proxy_for(url.host()), url, response, is_page) {
             Some(fault) => self.records.insert(key, ServerHealth::Fault(fault), HEALTH_RECORD_TTL),
             None if response.status.as_u16() < 400 => self.records.remove(&key),
@@ -425,7 +425,7 @@ impl HostHealth {
 
     /// Returns whether a proxy appears to have blocked the last request to the server of `url`.
     pub fn is_blocked_by_proxy(&self, url: &Url) -> bool {
-        self.records.unexpired_fault(&(HealthRecordScope::BlockPage, host_and_port(url))).is_some()
+        self.records.unexpired_fault(&(HealthRecordScope::BlockPage, url.host_and_port())).is_some()
     }
 
     /// Returns whether a proxy may have refused the request for `url` itself, so that the response does not show that the
@@ -437,7 +437,7 @@ impl HostHealth {
 
     /// Returns whether requests for `url` pass a parent proxy through which its server has never responded.
     pub fn may_proxy_refuse(&self, url: &Url) -> bool {
-        self.routes.uses_parent_proxy(url) && !self.has_responded(&host_and_port(url))
+        self.routes.uses_parent_proxy(url) && !self.has_responded(&url.host_and_port())
     }
 
     /// Adds the cause and the remedy to a denial by the parent proxy. The setup and the hooks show this header's details.
@@ -456,14 +456,14 @@ impl HostHealth {
     /// can concern a single file.
     pub(super) fn raise_detour_alarm(&self, url: &Url, fault: Fault) {
         self.records.insert(
-            (HealthRecordScope::BlockPage, host_and_port(url)),
+            (HealthRecordScope::BlockPage, url.host_and_port()),
             ServerHealth::Fault(fault),
             UNPROBED_ALARM_TTL,
         );
     }
 
     pub(super) fn end_detour_alarm(&self, url: &Url) {
-        self.records.remove(&(HealthRecordScope::BlockPage, host_and_port(url)));
+        self.records.remove(&(HealthRecordScope::BlockPage, url.host_and_port()));
     }
 
     /// Starts a pause if `response`, which is the final one to a request for `url`, demands it.
@@ -508,20 +508,20 @@ impl HostHealth {
 
     /// Records that a request for `url` has failed again after the pause that its server demanded.
     pub(super) fn record_futile_pause(&self, url: Url) {
-        let key = (HealthRecordScope::FutilePause, host_and_port(&url));
+        let key = (HealthRecordScope::FutilePause, url.host_and_port());
         self.records.insert(key, ServerHealth::StillFailing(url), HEALTH_RECORD_TTL);
     }
 
     /// Returns the file that the server of `url` has recently refused again, although the node had waited as demanded.
     pub(super) fn file_of_futile_pause(&self, url: &Url) -> Option<Url> {
-        match self.records.get(&(HealthRecordScope::FutilePause, host_and_port(url)))?.health {
+        match self.records.get(&(HealthRecordScope::FutilePause, url.host_and_port()))?.health {
             ServerHealth::StillFailing(file) => Some(file),
             _ => None,
         }
     }
 
     pub(super) fn end_futile_pause(&self, url: &Url) {
-        self.records.remove(&(HealthRecordScope::FutilePause, host_and_port(url)));
+        self.records.remove(&(HealthRecordScope::FutilePause, url.host_and_port()));
     }
 
     /// Returns whether `fault` says nothing about other requests to the host, because they may take a detour.
@@ -534,7 +534,7 @@ impl HostHealth {
     fn health_record_keys_for(&self, url: &Url) -> impl Iterator<Item = HealthRecordKey> {
         self.parent_proxy_health_key(url)
             .into_iter()
-            .chain([host_and_port(url)])
+            .chain([url.host_and_port()])
             .map(|host| (HealthRecordScope::Host, host))
     }
 
@@ -556,5 +556,5 @@ fn address_key(host: &str, address: SocketAddr) -> HealthRecordKey {
 }
 
 fn rate_limit_health_key(url: &Url) -> HealthRecordKey {
-    (HealthRecordScope::Registry, host_and_port(url))
+    (HealthRecordScope::Registry, url.host_and_port())
 }

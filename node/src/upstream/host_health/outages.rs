@@ -11,7 +11,6 @@ use crate::family::{ContentClass, classify_url};
 use crate::os::clock::Timestamp;
 use crate::repository::root::locate_top_level_metadata;
 use crate::rules::access::AccessRequest;
-use crate::upstream::request::host_and_port;
 
 /// Maximum time for which a URL is avoided after a 429 or 503 response, however long its `Retry-After` is.
 pub(in crate::upstream) const HONOURED_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
@@ -30,7 +29,7 @@ impl Default for PublicServers {
 impl PublicServers {
     pub(super) fn record(&self, url: &Url, access: &AccessRequest) {
         if !access.is_private() {
-            self.0.insert(host_and_port(url), ());
+            self.0.insert(url.host_and_port(), ());
         }
     }
 

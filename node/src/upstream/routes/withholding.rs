@@ -29,7 +29,7 @@ use crate::rules::access::{AccessRequest, Admitted, Content, InternalReach, Step
 use crate::rules::packages::has_html_content_type;
 use crate::rules::resume::ContentRange;
 use crate::upstream::connections::next_hop::NextHop;
-use crate::upstream::request::{OutgoingRequest, UpstreamResponse, host_and_port};
+use crate::upstream::request::{OutgoingRequest, UpstreamResponse};
 
 const VERDICT_TTL: Duration = Duration::from_secs(60);
 const VERDICTS_MAX: usize = 1024;
@@ -118,7 +118,7 @@ pub(in crate::upstream) async fn withhold_other_content<'a>(
 
 /// Returns why the server of `url` may supply only repository files. Its `address` is unknown behind a parent proxy.
 async fn judge_server(routes: &Routes, url: &Url, address: Option<IpAddr>) -> Result<(), String> {
-    let verdict = Verdict::UnrestrictedServer(host_and_port(url), address);
+    let verdict = Verdict::UnrestrictedServer(url.host_and_port(), address);
     if routes.verdicts.contains(&verdict) {
         return Ok(());
     }

@@ -23,7 +23,7 @@ use super::connections::parent::format_host_and_port;
 use super::headers::package_manager_user_agent;
 use super::host_health::HostHealth;
 use super::limits::requester::Requester;
-use super::request::{Request, host_and_port};
+use super::request::Request;
 use super::routes::Routes;
 use super::transport::HttpTransport;
 use crate::config;
@@ -124,7 +124,7 @@ impl UplinkChecks {
     /// callers, so that its result is recorded.
     fn join_or_start_reachability_probe(&self, url: &Url, admitted: &Admitted) -> Option<ReachabilityProbe> {
         let mut probes = self.reachability_probes.lock();
-        let host = host_and_port(url);
+        let host = url.host_and_port();
         if !probes.contains_key(&host) && probes.len() < REACHABILITY_PROBES_MAX {
             let upstreams = self.upstreams.clone();
             let running = self.reachability_probes.clone();
@@ -167,11 +167,11 @@ impl UplinkChecks {
     /// Judges the uplink by whether the server of `failed` or any other in `known` can be reached.
     async fn probe_known_servers(&self, failed: &Url, known: &[ResolvedUrl], requester: &Requester) -> UplinkState {
         let Ok(failed_admission) = requester.admission() else { return UplinkState::Up };
-        let mut servers = BTreeSet::from([host_and_port(failed)]);
+        let mut servers = BTreeSet::from([failed.host_and_port()]);
         let mut others = Vec::new();
         for ResolvedUrl { key, sources } in known {
             let Ok(admitted) = self.routes.admit(AccessRequest::for_lookup(None, Route::Probe, key)) else { continue };
-            let new = sources.iter().filter(|url| servers.insert(host_and_port(url)));
+            let new = sources.iter().filter(|url| servers.insert(url.host_and_port()));
             others.extend(new.map(|url| (url, admitted.clone())));
         }
         let deadline = Instant::now() + PROBE_TIMEOUT;
@@ -309,7 +309,7 @@ impl UplinkChecks {
         }
         let mut allowed: Vec<Url> = urls.iter().filter(|url| self.admit_check_of(url).is_ok()).cloned().collect();
         // Only a few servers are tested, and a list can begin with more dead or blocked mirrors than that.
-        allowed.sort_by_cached_key(|url| !self.host_health.has_responded(&host_and_port(url)));
+        allowed.sort_by_cached_key(|url| !self.host_health.has_responded(&url.host_and_port()));
         // An internal mirror that works must not hide a proxy that refuses all other repositories.
         let proxied = self.urls_behind_parent(&allowed);
         let urls = if proxied.is_empty() { &allowed } else { &proxied };
@@ -324,7 +324,7 @@ impl UplinkChecks {
                 self.request_headers(url).await
             };
             let silence = move |_| {
-                Err(format!("no response from {} within {} seconds", host_and_port(url), DOWNLOAD_TIMEOUT.as_secs()))
+                Err(format!("no response from {} within {} seconds", url.host_and_port(), DOWNLOAD_TIMEOUT.as_secs()))
             };
             timeout(DOWNLOAD_TIMEOUT, request).map(move |result| result.unwrap_or_else(silence)).boxed()
         });
@@ -345,7 +345,7 @@ impl UplinkChecks {
         }
         let address = format_host_and_port(&proxy.host, proxy.port);
         let servers: Vec<String> =
-            one_url_per_server(&self.urls_behind_parent(urls)).into_iter().map(host_and_port).collect();
+            one_url_per_server(&self.urls_behind_parent(urls)).into_iter().map(Url::host_and_port).collect();
         for server in servers.iter().chain([&address]) {
             match self.connector.probe_parent_proxy(proxy, server, PARENT_PROXY_TIMEOUT).await {
                 Ok(true) if self.connector.is_web_server(proxy, server, PARENT_PROXY_TIMEOUT).await => {
@@ -366,7 +366,7 @@ impl UplinkChecks {
 
     /// Returns the name of the URL's server if that server responds. Its own 403 or 404 shows that the route works.
     async fn request_headers(&self, url: &Url) -> Result<String, String> {
-        let server = host_and_port(url);
+        let server = url.host_and_port();
         let requester = Requester::for_all_clients(&self.admit_check_of(url).map_err(|fault| fault.to_string())?);
         let response = self.upstreams.send(Request::new(Method::HEAD, url.clone(), HeaderMap::new(), requester)).await;
         let response = response.map_err(|fault| fault.to_string())?;
@@ -398,5 +398,5 @@ fn probe_request(url: Url, mut headers: HeaderMap, requester: Requester) -> Requ
 
 fn one_url_per_server(urls: &[Url]) -> Vec<&Url> {
     let mut servers = BTreeSet::new();
-    urls.iter().filter(|url| servers.insert(host_and_port(url))).take(TESTED_SERVERS_MAX).collect()
+    urls.iter().filter(|url| servers.insert(url.host_and_port())).take(TESTED_SERVERS_MAX).collect()
 }

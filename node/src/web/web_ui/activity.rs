@@ -10,7 +10,7 @@ use super::table::{Cell, Table};
 use super::{ActivityFilter, OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 use crate::telemetry::status::{DownloadProgress, LoggedRequest, Problem, RecentFailure, RecentRequest};
 use crate::telemetry::text::shorten_for_display;
 

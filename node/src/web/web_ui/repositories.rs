@@ -13,7 +13,6 @@ use crate::content::Url;
 use crate::family::display_name;
 use crate::telemetry::status::{PopularPackage, PrefetcherStatus, RepositoryState, RepositoryStatus};
 use crate::telemetry::text::format_rough_duration;
-use crate::upstream::host_and_port;
 
 /// The web UI lists the packages that a node should prefetch but cannot find in any known repository. This is the
 /// maximum length of each node's list.
@@ -85,7 +84,7 @@ pub(super) fn render_repositories(snapshot: &SiteSnapshot<'_>) -> Markup {
 }
 
 fn state_cell(snapshot: &SiteSnapshot<'_>, repo: &RepositoryStatus, is_unused: bool) -> Cell {
-    let server_of = |url: &str| Url::parse(url).ok().map(|url| host_and_port(&url));
+    let server_of = |url: &str| Url::parse(url).ok().map(|url| url.host_and_port());
     match snapshot.status.repository_state(snapshot.health, repo, server_of) {
         RepositoryState::Unreachable => Cell::badge("unreachable", Severity::Warning),
         RepositoryState::MirrorDown => Cell::badge("mirror down", Severity::Plain),

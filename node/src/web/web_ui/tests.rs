@@ -1,6 +1,6 @@
 use super::*;
 use crate::fault::Fault;
-use crate::telemetry::Outcome;
+use crate::rules::outcome::Outcome;
 use crate::telemetry::history::{ChartTimeSpan, TrafficHistory};
 use crate::telemetry::status::{
     CachedFile, ClientActivity, ClientError, ClientNote, ClientQuery, ClientStatistics, ClientsCommandOutput, DownNode,
