@@ -7,11 +7,11 @@ apk_place=/etc/apk
 # Stages the apk wrapper script.
 # Sets $place.
 apk_files() {
-  in_path apk
+  stage_wrapper apk
 }
 
 # Tests that the apk wrapper runs, and reports which repositories a node serves.
 # Sets $why if it fails.
 apk_check() {
-  check_in_path apk libfetch/2.0
+  check_wrapper apk libfetch/2.0
 }

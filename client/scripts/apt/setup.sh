@@ -10,10 +10,10 @@ APT_SCHEMES='http https mirror mirror+file mirror+http mirror+https'
 # Stages imirror's apt transport, its launcher scripts and the apt settings that select it.
 # Reads $HERE.
 apt_files() {
-  write "$HERE/apt/transport.pl" 644 program apt.pl
-  for scheme in $APT_SCHEMES; do write "$HERE/apt/$scheme" 755 apt_launcher "$scheme"; done
+  stage_file "$HERE/apt/transport.pl" 644 program apt.pl
+  for scheme in $APT_SCHEMES; do stage_file "$HERE/apt/$scheme" 755 apt_launcher "$scheme"; done
   # apt reads this name before all two-digit prefixes, so the administrator's settings override imirror's.
-  write /etc/apt/apt.conf.d/0-imirror.conf 644 apt_settings
+  stage_file /etc/apt/apt.conf.d/0-imirror.conf 644 apt_settings
 }
 
 # Prints the proxies in apt's settings.
@@ -49,9 +49,9 @@ apt_settings() {
   cat <<END
 // $OURS; $SELF --undo deletes it.
 // If one of these files is missing, apt prints a warning, skips the rest of this file and uses its own transports.
-$(for scheme in $APT_SCHEMES; do say "#x-apt-configure-index \"$HERE/apt/$scheme\";"; done)
+$(for scheme in $APT_SCHEMES; do print_line "#x-apt-configure-index \"$HERE/apt/$scheme\";"; done)
 // The leading /../ components keep the paths valid when RootDir is set.
-$(for scheme in $APT_SCHEMES; do say "Dir::Bin::Methods::$scheme \"/../../../../../../../..$HERE/apt/$scheme\";"; done)
+$(for scheme in $APT_SCHEMES; do print_line "Dir::Bin::Methods::$scheme \"/../../../../../../../..$HERE/apt/$scheme\";"; done)
 // The number of requests that apt hands to a transport at once. imirror pipelines that many only to a node.
 Acquire::Max-Pipeline-Depth "32";
 // apt can hang while it waits for a retry, so imirror's transport waits instead. The number of retries stays the same.
@@ -98,7 +98,7 @@ END
 # Sets $plain_url.
 apt_plain_url() { # URL
   case $1 in
-    http://HTTPS/* | http://*/HTTPS///*) plain_url=$(say "$1" | sed 's,.*/HTTPS//*,https://,') ;;
+    http://HTTPS/* | http://*/HTTPS///*) plain_url=$(print_line "$1" | sed 's,.*/HTTPS//*,https://,') ;;
     http://*:3142/*)
       plain_url=${1#*:3142/}
       case ${plain_url%%/*} in *.*) plain_url=http://$plain_url ;; *) plain_url='the URL of a mirror' ;; esac
@@ -114,22 +114,22 @@ apt_report_source() { # URL MESSAGE
   case $1 in */InRelease) ! grep -qF "${1%InRelease}Release: " "$work/apt/files" || return 0 ;; esac
   why=$2 host=${1#*://}
   host=${host%%/*}
-  source_name=$(say "${1%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')
+  source_name=$(print_line "${1%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')
   if apt_plain_url "${source_name%% *}"; then
-    leave "[$source_name]: this URL works only through a cache. Replace it with $plain_url" 'No fallback'
+    queue_not_cached "[$source_name]: this URL works only through a cache. Replace it with $plain_url" 'No fallback'
   elif apt_has_skipped_mirror "$source_name"; then
-    note "The mirror ${host##*@} does not work, so apt uses the next one in its list."
+    queue_note "The mirror ${host##*@} does not work, so apt uses the next one in its list."
   elif ! apt_node_stores "$1"; then
     report_uncached_repository "$source_name" "$why"
   elif apt_is_own_login_refused "$1" "$2"; then
-    leave "[$source_name]: the vendor refuses this machine's own login. Check this machine's subscription" \
+    queue_not_cached "[$source_name]: the vendor refuses this machine's own login. Check this machine's subscription" \
       'No subscription'
     record_verdict upstream "$source_name"
   elif [ "${2%% *}" = only ]; then
-    leave "[$source_name]: $2. Its packages come from a node and are verified by their digests." 'Partly cached'
+    queue_not_cached "[$source_name]: $2. Its packages come from a node and are verified by their digests." 'Partly cached'
     record_verdict cached "$source_name"
   else
-    ready "$host" "$source_name"
+    record_cached "$host" "$source_name"
   fi
 }
 
@@ -168,7 +168,7 @@ apt_by_digest() { # RELEASE_URL
   for url in "$1" "${1%/*}/Packages.gz" "${1%/*}/Packages.xz" "${1%/*}/Packages"; do
     remove "$sample"
     timeout 10 /usr/lib/apt/apt-helper -c "$work/apt/conf" download-file "$url" "$sample" || continue
-    at=http://$node/by-digest/sha256:$(sha256 "$sample")/$(say "${url#https://}" | sed 's,/[.]/,/,')
+    at=http://$node/by-digest/sha256:$(sha256 "$sample")/$(print_line "${url#https://}" | sed 's,/[.]/,/,')
     return 0
   done </dev/null >/dev/null 2>&1
   why='apt cannot download its metadata'
@@ -183,7 +183,7 @@ apt_with_node_login() { # RELEASE_URL
   sample=$(apt-get indextargets --format '$(REPO_URI) $(FILENAME)' "Base-URI: ${1%/*}/" 'Created-By: Packages' |
     while read -r url index; do
       /usr/lib/apt/apt-helper cat-file "$index" | sed -n '/^Filename: /h;/^Size: /{G;s/^Size: \(.*\)\nFilename: /\1 /p;}' |
-        while read -r size package_path; do say "$size $url${package_path#./}"; done
+        while read -r size package_path; do print_line "$size $url${package_path#./}"; done
     done 2>/dev/null | sort -n | sed -n '1s/^[^ ]* //p') 2>/dev/null
   at=${sample:-$1} && at=http://$node/-/private/${at#https://}
   request_with_node_login "$at"

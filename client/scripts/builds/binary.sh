@@ -9,8 +9,8 @@ stage_container_binary() {
   last_library=-1
   for source in "$binary" $(print_loader_and_libraries); do
     list_file "$JOB_HOOKS/binary/imirror$((last_library += 1))"
-    change "$root$JOB_HOOKS/binary/imirror$last_library"
-    readlink -f "$source" >"$work/$number.source" || no_room
+    stage_change "$root$JOB_HOOKS/binary/imirror$last_library"
+    readlink -f "$source" >"$work/$number.source" || fail_no_space
   done
 }
 

@@ -12,25 +12,25 @@ stage_job_hooks() {
   step_paths="s,$HERE,/dev/.imirror,g; s,$RUN,/dev/.imirror-run/client,g"
   for hook in $STEP_FILES; do
     case $hook in bash-env) content=job-env ;; imirror) content=job-imirror ;; *) content=$hook ;; esac
-    write "$JOB_HOOKS/$hook" 755 print_step_file "$content"
+    stage_file "$JOB_HOOKS/$hook" 755 print_step_file "$content"
   done
-  write "$JOB_HOOKS/site" 644 print_job_site
-  [ -z "$(print_exclusions)" ] || write "$JOB_HOOKS/exclusions" 644 print_exclusions
+  stage_file "$JOB_HOOKS/site" 644 print_job_site
+  [ -z "$(print_exclusions)" ] || stage_file "$JOB_HOOKS/exclusions" 644 print_exclusions
 }
 
 # Prints the `key =` line for jobs, which cannot save a new key themselves. --status pins nothing.
 # Reads $action, $work, $trusted_key.
 print_pinned_key() {
   if [ "$action" = status ]; then
-    [ -e "$root$HERE/site" ] && say "key = $(print_installed_key)"
+    [ -e "$root$HERE/site" ] && print_line "key = $(print_installed_key)"
   else
-    [ -s "$work/site" ] && say "key = $trusted_key"
+    [ -s "$work/site" ] && print_line "key = $trusted_key"
   fi
 }
 
 # Reads the variables of `print_pinned_key` and `print_job_nodes`.
 print_job_site() {
-  print_pinned_key && say 'fixed = true' && print_job_nodes | sed 's/^/node = /'
+  print_pinned_key && print_line 'fixed = true' && print_job_nodes | sed 's/^/node = /'
 }
 
 # Prints the nodes that a container can reach. Docker does not pass the host's hosts file on, so a name from that file is
@@ -39,9 +39,9 @@ print_job_site() {
 print_job_nodes() (
   for job_node in $nodes; do
     ! has_loopback_address "$job_node" || continue
-    [ -n "$addresses" ] || say "$job_node"
-    for address in $(say "$addresses" | tr , ' '); do
-      case $address in *:*) say "[$address]:${job_node##*:}" ;; *) say "$address:${job_node##*:}" ;; esac
+    [ -n "$addresses" ] || print_line "$job_node"
+    for address in $(print_line "$addresses" | tr , ' '); do
+      case $address in *:*) print_line "[$address]:${job_node##*:}" ;; *) print_line "$address:${job_node##*:}" ;; esac
     done
   done
 )
@@ -63,6 +63,6 @@ that bash does not run, as on Alpine, still needs the line for apk and dnf.
 suggest_builds() {
   [ -n "$binary" ] && ! are_builds_requested && is_listed default "${requested:-default}" || return 0
   has_program podman dockerd && ! has_loopback_address "$alive" || return 0
-  suggest "Also found: a container engine. To cache the packages of image builds and CI jobs, run:
+  queue_suggestion "Also found: a container engine. To cache the packages of image builds and CI jobs, run:
   imirror-setup --family builds"
 }

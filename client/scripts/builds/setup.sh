@@ -28,7 +28,7 @@ builds_files() {
     return
   fi
   if has_loopback_address "$alive"; then obstacle="a build step cannot reach the node at $alive" && return; fi
-  has_program podman dockerd || leave 'builds: neither podman nor Docker is installed' Skipped
+  has_program podman dockerd || queue_not_cached 'builds: neither podman nor Docker is installed' Skipped
   if has_program podman; then
     add_builder podman '^[^#]*(crun|runc)"? *=' \
       /usr/share/containers/containers.conf /etc/containers/containers.conf /etc/containers/containers.conf.d \
@@ -43,9 +43,9 @@ builds_files() {
   stage_container_binary
   stage_step_hooks
   stage_job_hooks
-  write "$BUILDS/prepare" 755 shell_program build-prepare
+  stage_file "$BUILDS/prepare" 755 shell_program build-prepare
   for builder in $builders; do "stage_${builder}_runtime"; done
-  is_listed builds "$known_families" || note "builds: This applies to the builds of all users. A step can see the \
+  is_listed builds "$known_families" || queue_note "builds: This applies to the builds of all users. A step can see the \
 node's address and the variables APT_CONFIG and BASH_ENV, and dnf records its relay in the image's log and history."
 }
 
@@ -71,7 +71,7 @@ add_builder() { # NAME PATTERN PATH…
   builder=$1 pattern=$2
   shift 2
   file=$(for path; do grep -RlsE "$pattern" "$root$path"; done | grep -v '/00-imirror.conf$' | sed -n 1p)
-  if [ -z "$file" ]; then builders="$builders $builder"; else leave "$builder build: $file selects its runtime"; fi
+  if [ -z "$file" ]; then builders="$builders $builder"; else queue_not_cached "$builder build: $file selects its runtime"; fi
 }
 
 # Stages the directory that a step sees as /dev/.imirror.
@@ -82,7 +82,7 @@ stage_step_hooks() {
   for hook in site exclusions; do step_paths="$step_paths; s,$HERE/$hook,/dev/.imirror-run/$hook,g"; done
   step_paths="$step_paths; s,$HERE,/dev/.imirror,g; s,$RUN,/dev/.imirror-run/client,g"
   position=0
-  for hook in $STEP_FILES; do write "$BUILDS/step/imirror$((position += 1))" 755 print_step_file "$hook"; done
+  for hook in $STEP_FILES; do stage_file "$BUILDS/step/imirror$((position += 1))" 755 print_step_file "$hook"; done
 }
 
 # Prints a file of $STEP_FILES with the paths of a container, and for any image's shell.
@@ -108,20 +108,20 @@ stage_podman_runtime() {
   runtimes=''
   for runtime in crun runc; do
     has_program $runtime || continue
-    write "$BUILDS/podman/$runtime" 755 program build-runtime
+    stage_file "$BUILDS/podman/$runtime" 755 program build-runtime
     # shellcheck disable=SC2086
     runtimes="$runtimes$newline$runtime = [\"$BUILDS/podman/$runtime\"$(printf ", \"%s/$runtime\"" $RUNTIME_DIRECTORIES)]"
   done
-  write $PODMAN_ROOTLESS_RUNTIMES 644 say "# $OURS; $SELF --undo deletes it.
+  stage_file $PODMAN_ROOTLESS_RUNTIMES 644 print_line "# $OURS; $SELF --undo deletes it.
 # This empty file keeps podman 6 from overriding the settings of users."
-  write $PODMAN_RUNTIMES 644 say "# $OURS; $SELF --undo deletes it.${newline}[engine.runtimes]$runtimes"
+  stage_file $PODMAN_RUNTIMES 644 print_line "# $OURS; $SELF --undo deletes it.${newline}[engine.runtimes]$runtimes"
 }
 
 # Puts a wrapper first in the PATH of dockerd, which starts the runtime itself only for builds.
 # Reads $family.
 stage_docker_runtime() {
-  write "$BUILDS/docker/runc" 755 program build-runtime
-  unit $DOCKER_DROP_IN "[Service]
+  stage_file "$BUILDS/docker/runc" 755 program build-runtime
+  stage_unit $DOCKER_DROP_IN "[Service]
 Environment=PATH=$BUILDS/docker:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin"
 }
 
@@ -150,16 +150,16 @@ check_podman_runtime() {
   runtime=$(timeout 60 podman --storage-driver=vfs --root="$work/root" --runroot="$work/run" --tmpdir="$work/tmp" \
     info --format '{{.Host.OCIRuntime.Path}}' </dev/null 2>"$work/error")
   case $runtime in
-    "$BUILDS"/*) ready 'podman build' ;;
-    ?*) leave "podman build: its runtime is $runtime" ;;
+    "$BUILDS"/*) record_cached 'podman build' ;;
+    ?*) queue_not_cached "podman build: its runtime is $runtime" ;;
     *) why="\`podman info\` has failed: $(sed -n '$p' "$work/error")" && return 1 ;;
   esac
-  leave 'podman build with --isolation chroot: it starts no runtime'
+  queue_not_cached 'podman build with --isolation chroot: it starts no runtime'
   [ -z "$alive" ] || ! is_listening "${alive##*:}" ||
-    leave 'podman build with pasta as its network, while it uses the node on this machine: a step cannot reach its host'
+    queue_not_cached 'podman build with pasta as its network, while it uses the node on this machine: a step cannot reach its host'
   case $(podman --version </dev/null 2>/dev/null) in
     'podman version '[1-5].*) ;;
-    *) leave "rootless podman build: since version 6, the wrapper would override a user's own runtime" ;;
+    *) queue_not_cached "rootless podman build: since version 6, the wrapper would override a user's own runtime" ;;
   esac
 }
 
@@ -168,7 +168,7 @@ check_podman_runtime() {
 check_docker_runtime() {
   daemon=$(systemctl show --property=MainPID docker.service </dev/null 2>/dev/null)
   if grep -qsF "PATH=$BUILDS/docker:" "/proc/${daemon#*=}/environ"; then
-    ready 'docker build'
+    record_cached 'docker build'
   else
     report_bypass incomplete "docker build, until you run \`sudo systemctl restart docker\`"
   fi

@@ -38,7 +38,8 @@ provide_binary() {
   if [ -z "$binary" ] && [ -e "$root$BINARY" ]; then
     no_new_binary=$no_binary
     try_binary "$root$BINARY"
-    [ -z "$binary" ] || [ -z "$is_update_expected" ] || warn "the installed imirror binary was kept: $no_new_binary"
+    [ -z "$binary" ] || [ -z "$is_update_expected" ] ||
+      queue_warning "the installed imirror binary was kept: $no_new_binary"
     [ -n "$binary" ] || no_binary=${no_new_binary:-$no_binary}
   fi
   [ -n "$binary" ] || no_binary=${no_binary:-$BINARY is not installed}
@@ -64,7 +65,7 @@ copy_binary() {
 download_binary() { # "NODE…"
   targets=$(binary_targets "$root")
   for target in $targets; do
-    expected=$(say "${IMIRROR_BINARIES:-}" | sed -n "s/ $target\$//p")
+    expected=$(print_line "${IMIRROR_BINARIES:-}" | sed -n "s/ $target\$//p")
     [ -z "$expected" ] || break
   done
   if [ -z "$may_download" ]; then
@@ -110,7 +111,7 @@ binary_targets() { # ROOT
 
 # Succeeds if the system under ROOT uses musl and lacks glibc's loader, which a package such as gcompat can add.
 has_only_musl() { # ROOT
-  grep -qs musl "$1/usr/bin/ldd" && [ -z "$(each "$1" 'lib*/ld-linux*' say)" ]
+  grep -qs musl "$1/usr/bin/ldd" && [ -z "$(for_each_file "$1" 'lib*/ld-linux*' print_line)" ]
 }
 
 # Tests whether the binary should be downloaded compressed from NODE. From this machine, that would only cost time.
@@ -196,7 +197,7 @@ run_in_target() { # FILE ARGUMENT…
 # Reads $package, $binary and $download.
 stage_binary() {
   if [ -n "$package" ]; then
-    write_link "$BINARY_FILE" "$PACKAGE_BINARY"
+    stage_link "$BINARY_FILE" "$PACKAGE_BINARY"
   elif [ -n "$binary" ] && [ "$binary" = "$download" ]; then
     stage_binary_file "$download"
     [ -e "$root$BINARY" ] || record_addition "binary $BINARY_FILE"
@@ -208,15 +209,15 @@ stage_binary() {
     return 0
   fi
   # The links are relative, so that they also work under --root.
-  write_link "$BINARY" "../..${BINARY_FILE#/usr/local}"
-  [ -n "$package" ] || write_link "$EXEC_LINK" "..${BINARY_FILE#/usr/local}"
+  stage_link "$BINARY" "../..${BINARY_FILE#/usr/local}"
+  [ -n "$package" ] || stage_link "$EXEC_LINK" "..${BINARY_FILE#/usr/local}"
 }
 
 # Stages FILE as the imirror binary, without copying it into $work.
 stage_binary_file() { # FILE
   list_file "$BINARY_FILE"
-  change "$root$BINARY_FILE"
-  say "$1" >"$work/$number.source" || no_room
+  stage_change "$root$BINARY_FILE"
+  print_line "$1" >"$work/$number.source" || fail_no_space
 }
 
 # Gives the binary the SELinux label of its path. Until then, it has the label of the directory where it was created.
@@ -230,14 +231,14 @@ label_binary() {
 describe_binary() {
   [ -z "$binary" ] || return 0
   if accepts_plain_http; then
-    warn 'because of --no-binary, this machine reaches its nodes over plain HTTP, even for HTTPS repositories.' \
+    queue_warning 'because of --no-binary, this machine reaches its nodes over plain HTTP, even for HTTPS repositories.' \
       'Anybody on the network between them can see the names of its packages, and withhold its updates.'
     return
   fi
   effect='HTTPS repositories bypass the cache, package managers use a fixed list of nodes'
   alternative="${newline}On a network that you trust, the option --no-binary caches HTTPS repositories over plain HTTP instead."
   [ ! -s "$work/site" ] || effect='all downloads bypass the cache' alternative=''
-  warn "the imirror binary cannot be used on this machine: $no_binary." \
+  queue_warning "the imirror binary cannot be used on this machine: $no_binary." \
     "Without the binary, $effect, and other tools cannot be set up.
 Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE.$alternative"
 }

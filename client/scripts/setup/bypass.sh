@@ -9,7 +9,7 @@ UNINTENDED_REASONS='proxy refused upstream unstored unsigned hosts settings hook
 # Records the verdict for one repository or tool. A repeated TEXT counts once.
 # Reads $family.
 record_verdict() { # VERDICT TEXT
-  say "$1 $family ${2%%"$newline"*}" >>"$work/verdicts"
+  print_line "$1 $family ${2%%"$newline"*}" >>"$work/verdicts"
 }
 
 # Discards all verdicts for the current package manager or tool.
@@ -18,9 +18,9 @@ discard_verdicts() {
   sed "/^[^ ]* $family /d" "$work/verdicts" >"$work/kept_verdicts" && mv "$work/kept_verdicts" "$work/verdicts"
 }
 
-# Reports and counts a repository or tool that bypasses the cache. `leave` alone is for the known limits of a setup.
+# Reports and counts a repository or tool that bypasses the cache. A known limit needs only `queue_not_cached`.
 report_bypass() { # REASON "SUBJECT: EXPLANATION"
-  leave "$2"
+  queue_not_cached "$2"
   record_verdict "$1" "$skipped"
 }
 
@@ -33,25 +33,25 @@ report_uncached_repository() { # NAME EXPLANATION
 # All remaining explanations are errors from a request to the node.
 print_bypass_reason() { # EXPLANATION
   case $1 in
-    'it is excluded with'*) say excluded ;;
-    *'never sent to a node' | 'a .onion name'*) say private ;;
-    'unsupported URL'* | 'the URL '* | 'the repository has no URL') say unsupported ;;
-    'only HTTPS protects this file'*) say unsupported ;;
-    "$UNSIGNED"*) say unsigned ;;
-    *'without storing it'*) say unstored ;;
-    '/etc/hosts has'* | 'DNS has'*) say hosts ;;
-    'the proxy '* | *'from a proxy or firewall'*) say proxy ;;
-    *': not permitted: '*) say refused ;;
-    *Dir::Bin::Methods* | *AllowRedirect*) say settings ;;
-    'its host has other settings'* | 'its server has other settings'*) say settings ;;
-    'a copy of its mirror list'* | 'no node responds' | "$NO_PRIVATE_LINK") say hook ;;
-    *) say upstream ;;
+    'it is excluded with'*) print_line excluded ;;
+    *'never sent to a node' | 'a .onion name'*) print_line private ;;
+    'unsupported URL'* | 'the URL '* | 'the repository has no URL') print_line unsupported ;;
+    'only HTTPS protects this file'*) print_line unsupported ;;
+    "$UNSIGNED"*) print_line unsigned ;;
+    *'without storing it'*) print_line unstored ;;
+    '/etc/hosts has'* | 'DNS has'*) print_line hosts ;;
+    'the proxy '* | *'from a proxy or firewall'*) print_line proxy ;;
+    *': not permitted: '*) print_line refused ;;
+    *Dir::Bin::Methods* | *AllowRedirect*) print_line settings ;;
+    'its host has other settings'* | 'its server has other settings'*) print_line settings ;;
+    'a copy of its mirror list'* | 'no node responds' | "$NO_PRIVATE_LINK") print_line hook ;;
+    *) print_line upstream ;;
   esac
 }
 
 # Prints the number of repositories and tools with this verdict, and fails if there are none.
 count_verdicts() { # VERDICT
-  collected verdicts | sort -u | grep -c "^$1 "
+  print_collected verdicts | sort -u | grep -c "^$1 "
 }
 
 # Fails with --strict if a repository or tool bypasses the cache unintentionally.
@@ -59,7 +59,7 @@ count_verdicts() { # VERDICT
 enforce_strict() {
   [ -n "$is_strict" ] || return 0
   unintended=$(for reason in $UNINTENDED_REASONS; do
-    collected verdicts | sed -n "s/^$reason [^ ]* Not cached: /  /p"
+    print_collected verdicts | sed -n "s/^$reason [^ ]* Not cached: /  /p"
   done | sort -u)
   [ -z "$unintended" ] || fail "these downloads bypass the cache unintentionally:$newline$unintended" $EXIT_BYPASS
 }

@@ -15,10 +15,10 @@ read_file_list() { # FILE
   [ -f "$1" ] || return 0
   while read -r owner path; do
     case $owner:$path in
-      '!'*) say "$owner $path" >>"$work/known_failed" ;;
-      *:*/) say "${path%/}" >>"$work/directories" ;;
+      '!'*) print_line "$owner $path" >>"$work/known_failed" ;;
+      *:*/) print_line "${path%/}" >>"$work/directories" ;;
       ?*:/?*)
-        say "$owner $path" >>"$work/known"
+        print_line "$owner $path" >>"$work/known"
         is_listed "$owner" "- $known_families" || known_families="$known_families $owner"
         ;;
     esac
@@ -30,14 +30,14 @@ read_file_list() { # FILE
 list_file() { # PATH
   record_directory "${1%/*}"
   while IFS= read -r listed_line; do [ "$listed_line" != "$family $1" ] || return 0; done <"$work/files"
-  say "$family $1" >>"$work/files"
+  print_line "$family $1" >>"$work/files"
 }
 
 # Records the directories that have to be created, so that they can be removed again once they are empty.
 record_directory() { # PATH
   [ -n "$1" ] && [ ! -d "$root$1" ] || return 0
   record_directory "${1%/*}"
-  say "$1" >>"$work/directories"
+  print_line "$1" >>"$work/directories"
 }
 
 # Stages $HERE/files, the list of installed files, with the entries collected so far and those in FILE.
@@ -45,8 +45,8 @@ record_directory() { # PATH
 stage_file_list() { # [FILE]
   { sed 's,.*,- &/,' "$work/directories" | sort -u && cat "$work/others" "$work/files" "$work/failed" "$@"; } |
     # Group the lines by family, so that their order does not depend on which families this run has set up.
-    sort -s -k 1,1 >"$work/list" || no_room
-  change "$root$HERE/files" "$work/list"
+    sort -s -k 1,1 >"$work/list" || fail_no_space
+  stage_change "$root$HERE/files" "$work/list"
   staged_list=$work/$number.new
 }
 
@@ -57,7 +57,7 @@ delete_unless_needed() { # PATH
   for list in files others; do
     while read -r _ needed; do [ "$needed" != "$1" ] || return 0; done <"$work/$list"
   done
-  ! is_ours "$1" || { change "$root$1" && say "- $1" >>"$work/obsolete"; }
+  ! is_ours "$1" || { stage_change "$root$1" && print_line "- $1" >>"$work/obsolete"; }
 }
 
 # Splits the list of installed files. The files of the given package managers and tools go to $work/dropped, and all
@@ -66,9 +66,9 @@ delete_unless_needed() { # PATH
 drop_families() { # "FAMILY…"
   cat "$work/known" "$work/known_failed" | while read -r owner path; do
     if is_listed "${owner#!}" "$1"; then
-      [ "$owner" != "${owner#!}" ] || say "$path"
+      [ "$owner" != "${owner#!}" ] || print_line "$path"
     else
-      say "$owner $path" >>"$work/others"
+      print_line "$owner $path" >>"$work/others"
     fi
   done | reverse_lines >"$work/dropped"
 }
@@ -103,21 +103,21 @@ remove_files() {
     # bash caches the locations of commands, so an open shell may still try the deleted wrapper.
     case $dropped in
       *bin/imirror-*) ;;
-      *bin/*) ! is_ours "$dropped" || tell "If an open shell reports that $dropped does not exist, run: hash -r" ;;
+      *bin/*) ! is_ours "$dropped" || queue_result "If an open shell reports that $dropped does not exist, run: hash -r" ;;
     esac
     delete_unless_needed "$dropped"
   done <"$work/dropped"
-  if [ -n "$remaining" ]; then stage_file_list; else change "$root$HERE/files"; fi
+  if [ -n "$remaining" ]; then stage_file_list; else stage_change "$root$HERE/files"; fi
 }
 
 # Immediately deletes the given files of FAMILY, or all of its files. A rollback restores them.
-withdraw() { # FAMILY [PATH…]
+uninstall_files() { # FAMILY [PATH…]
   withdrawn=$1
   shift
   if [ $# = 0 ]; then
     grep "^$withdrawn " "$work/files"
   else
-    for dropped; do say "$withdrawn $dropped"; done
+    for dropped; do print_line "$withdrawn $dropped"; done
   fi >"$work/going"
   grep -xF -f "$work/going" "$work/files" | reverse_lines >"$work/dropped"
   grep -vxF -f "$work/going" "$work/files" >"$work/list"
@@ -133,10 +133,10 @@ withdraw() { # FAMILY [PATH…]
 # Handles a failed test: deletes the installed file PATH, or all files of the current package manager or tool if PATH is
 # `-`. Reports the reason, and saves it in the list of installed files.
 # Reads $family.
-give_up() { # PATH "SUBJECT: REASON"
+uninstall_and_report() { # PATH "SUBJECT: REASON"
   report_bypass hook "$2"
-  say "!$family $1 $(say "${skipped#*: }" | sed -n 1p)" >>"$work/failed"
-  if [ "$1" = - ]; then withdraw "$family"; else withdraw "$family" "$1"; fi
+  print_line "!$family $1 $(print_line "${skipped#*: }" | sed -n 1p)" >>"$work/failed"
+  if [ "$1" = - ]; then uninstall_files "$family"; else uninstall_files "$family" "$1"; fi
 }
 
 # Succeeds if --check or --status should skip PATH because its test failed during the last setup, and reports the saved

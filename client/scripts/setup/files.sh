@@ -23,7 +23,7 @@ make_work_directory() {
     work=$work/imirror-setup.$$
     (umask 077 && mkdir "$work") 2>/dev/null || continue
     for list in messages notes warnings added changed cached files known directories others failed bound obsolete; do
-      true >"$work/$list" || no_room
+      true >"$work/$list" || fail_no_space
     done
     export TMPDIR="${work%/*}"
     return
@@ -33,21 +33,21 @@ make_work_directory() {
 }
 
 # Exits with the error that the temporary directory is full.
-no_room() {
+fail_no_space() {
   fail "nothing was changed: cannot write to $work; set TMPDIR to a directory with free space"
 }
 
 # Stages the output of COMMAND as the file PATH of the current package manager or tool. If the imirror-client package
 # contains an identical file, stages a symbolic link to that file instead.
 # Reads $family and $package. Sets $obstacle instead if PATH cannot be written.
-write() { # PATH MODE COMMAND…
+stage_file() { # PATH MODE COMMAND…
   written=$1 mode=$2
   shift 2
-  { remove "$work/written" && "$@" >"$work/written"; } || no_room
-  [ "$mode" = 644 ] || chmod "$mode" "$work/written" || no_room
+  { remove "$work/written" && "$@" >"$work/written"; } || fail_no_space
+  [ "$mode" = 644 ] || chmod "$mode" "$work/written" || fail_no_space
   [ -z "$package" ] || for packaged in "$package/scripts/${2:-}" "$package/scripts/${2:-}.bash"; do
     if [ -f "$root$packaged" ] && [ "$(sha256 "$work/written")" = "$(sha256 "$root$packaged")" ]; then
-      write_link "$written" "$packaged"
+      stage_link "$written" "$packaged"
       return
     fi
   done
@@ -57,8 +57,8 @@ write() { # PATH MODE COMMAND…
 # Stages a symbolic link for the current package manager or tool. TARGET must contain `imirror`, because that is how
 # `is_ours` later recognises the link.
 # Reads $family. Sets $obstacle instead if PATH cannot be written.
-write_link() { # PATH TARGET
-  { remove "$work/written" && ln -s "$2" "$work/written"; } || no_room
+stage_link() { # PATH TARGET
+  { remove "$work/written" && ln -s "$2" "$work/written"; } || fail_no_space
   stage_written "$1"
 }
 
@@ -71,7 +71,7 @@ stage_written() { # PATH
     obstacle="cannot write $1 because its directory is read-only; $(read_only_remedy)"
   elif ! failed_last_time "$1"; then
     list_file "$1"
-    change "$root$1" "$work/written"
+    stage_change "$root$1" "$work/written"
   fi
 }
 
@@ -92,9 +92,9 @@ find_existing_directory() { # PATH
 # Prints how to set up a system whose /usr is read-only.
 read_only_remedy() {
   if command -v transactional-update >/dev/null; then
-    say "run this in \`transactional-update shell\`"
+    print_line "run this in \`transactional-update shell\`"
   else
-    say 'on an image-based system, run the setup when the image is built'
+    print_line 'on an image-based system, run the setup when the image is built'
   fi
 }
 
@@ -136,17 +136,17 @@ is_ours() { # PATH
 # Stages the replacement of PATH by FILE, or the deletion of PATH if FILE is omitted. FILE is moved into $work. A later
 # change to the same path replaces an earlier change.
 # Sets $changes, and $number to the number of this change.
-change() { # PATH [FILE]
+stage_change() { # PATH [FILE]
   number=0 same_path=''
   while next_change; do [ "$path" != "$1" ] || same_path=$number; done
   if [ -z "$same_path" ]; then
     changes=$((changes + 1)) same_path=$changes
-    printf '%s\n' "$1" >"$work/$changes.path" || no_room
+    printf '%s\n' "$1" >"$work/$changes.path" || fail_no_space
   fi
   number=$same_path
   remove "$work/$number.new" "$work/$number.source"
-  say yes >"$work/$number.pending" || no_room
-  [ $# = 1 ] || mv "$2" "$work/$number.new" || no_room
+  print_line yes >"$work/$number.pending" || fail_no_space
+  [ $# = 1 ] || mv "$2" "$work/$number.new" || fail_no_space
 }
 
 # Advances to the next staged change.
@@ -175,12 +175,12 @@ differ() { # PATH PATH
 # have neither cmp nor diff.
 fingerprint() { # PATH
   if [ -h "$1" ]; then
-    say "link to $(readlink "$1")"
+    print_line "link to $(readlink "$1")"
   else
     # `test -x` fails for every file on a file system that is mounted noexec.
-    case $(ls -ldn "$1") in ???[xs]*) say program ;; esac
+    case $(ls -ldn "$1") in ???[xs]*) print_line program ;; esac
     if command -v sha256sum >/dev/null; then sha256sum; else cat; fi <"$1"
-    say .
+    print_line .
   fi
 } 2>/dev/null
 
@@ -282,7 +282,7 @@ record_difference() { # BEFORE AFTER
   # different, and the setup is the same.
   [ "$path" != "$root$HERE/files" ] || return 0
   is_changed=yes
-  say "${path#"$root"}" >>"$work/changed"
+  print_line "${path#"$root"}" >>"$work/changed"
   ! exists "$1" && exists "$2" || return 0
   unit_name=${path#"$root$UNITS/"}
   case $unit_name in
@@ -296,7 +296,7 @@ record_difference() { # BEFORE AFTER
 remove_bytecode() { # PATH
   case $1 in *.py) ;; *) return 0 ;; esac
   module=${1##*/}
-  each "${1%/*}/__pycache__" "${module%.py}.*.pyc" rm -f
+  for_each_file "${1%/*}/__pycache__" "${module%.py}.*.pyc" rm -f
   rmdir "${1%/*}/__pycache__"
 } 2>/dev/null
 
@@ -347,7 +347,7 @@ show_changes() {
     case $action:$path in check:* | *:"$root$SELF" | *:"$root$BINARY_FILE" | *:"$root$MANUAL_PAGE") continue ;; esac
     case $path in "$root$JOB_HOOKS"/binary/*) continue ;; esac
     if [ -h "$content" ]; then
-      say "+++ $path: link to $(readlink "$content")"
+      print_line "+++ $path: link to $(readlink "$content")"
       continue
     fi
     [ "$path" != "$root$BINARY" ] || continue

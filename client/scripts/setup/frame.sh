@@ -22,8 +22,8 @@ EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=
 # families, and defines a variable and these functions for each package manager:
 #   FAMILY_place   the variable: a path that exists if the family is installed
 #   FAMILY_files   stages the family's files
-#   FAMILY_check   tests the installed files; calls `ready` or `report_uncached_repository` for each repository, or
-#                  fails and sets $why
+#   FAMILY_check   tests the installed files; calls `record_cached` or `report_uncached_repository` for each
+#                  repository, or fails and sets $why
 #   FAMILY_proxy   optional: prints the HTTP proxy that the family's own settings name
 FAMILIES=''
 
@@ -93,7 +93,7 @@ run_with_sudo() { # ARGUMENT…
     if [ -x "$1" ] && [ -z "${IMIRROR_NODE:-}${IMIRROR_SITE:-}${IMIRROR_SITE_KEY:-}" ]; then exec sudo -u root "$@"; fi
     ;;
   esac
-  say "$script" | sudo env _imirror_under_sudo=yes IMIRROR_NODE="${IMIRROR_NODE:-}" IMIRROR_SITE="${IMIRROR_SITE:-}" \
+  print_line "$script" | sudo env _imirror_under_sudo=yes IMIRROR_NODE="${IMIRROR_NODE:-}" IMIRROR_SITE="${IMIRROR_SITE:-}" \
     IMIRROR_SITE_KEY="${IMIRROR_SITE_KEY:-}" sh "$@"
   exit
 }
@@ -122,11 +122,11 @@ Then run this command again"
 print_files_of_old_setup() {
   for place in apt yum.repos.d dnf zypp sysconfig pacman.conf pacman.d apk; do
     grep -rl -e '^# imirror begin' -e '^#imirror# ' -e 'Written by `imirror client-config' "$root/etc/$place"
-    for backups in "$place" "$place/*" "$place/*/*"; do each "$root/etc" "$backups.imirror.orig" say; done
+    for backups in "$place" "$place/*" "$place/*/*"; do for_each_file "$root/etc" "$backups.imirror.orig" print_line; done
   done
   grep -l '^APT_DETECT=' "$root$SELF"
-  each "$root$HERE" nearest.py say
-  [ -s "$root$HERE/files" ] || each "$root$HERE" files say
+  for_each_file "$root$HERE" nearest.py print_line
+  [ -s "$root$HERE/files" ] || for_each_file "$root$HERE" files print_line
 } 2>/dev/null
 
 # Succeeds if PATH is listed in fstab but is not mounted.
@@ -171,9 +171,9 @@ set_up() {
   # The list of installed files is written first and removed last, so that an interrupted setup can be undone.
   stage_file_list
   stage_shared_files
-  for name in ${families:-$FAMILIES}; do prepare "$name"; done
+  for name in ${families:-$FAMILIES}; do stage_family "$name"; done
   for name in $known_families; do
-    if ! is_listed "$name" "${families:-$FAMILIES}" && needs_renewal "$name"; then prepare "$name"; fi
+    if ! is_listed "$name" "${families:-$FAMILIES}" && needs_renewal "$name"; then stage_family "$name"; fi
   done
   remove_obsolete_files
   if [ -n "$dry_run" ]; then
@@ -195,7 +195,7 @@ set_up() {
   [ -n "$is_any_working" ] && requirement='' || requirement=--require-tool
   process_tools report_family setup ${requirement:+"$requirement"}
   # If none of the requested families is installed, an existing setup is still updated.
-  [ -n "$is_any_working" ] || { [ -z "$is_any_installed" ] && [ -n "$known_families" ]; } || nothing_set_up
+  [ -n "$is_any_working" ] || { [ -z "$is_any_installed" ] && [ -n "$known_families" ]; } || fail_nothing_set_up
   if [ -n "$dry_run" ]; then
     show_changes
   else
@@ -207,9 +207,9 @@ set_up() {
   describe_binary
   describe_exclusions
   describe_bypassed_proxies
-  describe_jobs suggest || suggest_builds
-  finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
-  [ "$action" != check ] || [ -n "$alive" ] || fail "no node responds at $(names "$nodes")" $EXIT_NO_NODE
+  describe_jobs queue_suggestion || suggest_builds
+  print_results 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
+  [ "$action" != check ] || [ -n "$alive" ] || fail "no node responds at $(join_with_commas "$nodes")" $EXIT_NO_NODE
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
 
@@ -226,20 +226,21 @@ needs_renewal() { # FAMILY
 stage_shared_files() {
   family=-
   stage_script_copy
-  [ -n "$package" ] || write "$MANUAL_PAGE" 644 manual_page
+  [ -n "$package" ] || stage_file "$MANUAL_PAGE" 644 manual_page
   stage_binary
   if [ -s "$work/site" ]; then
-    write "$HERE/site" 644 cat "$work/site"
+    stage_file "$HERE/site" 644 cat "$work/site"
   elif [ -n "$trusted_key" ]; then
-    write "$HERE/site-key" 644 say "# $OURS.${newline}key = $trusted_key"
+    stage_file "$HERE/site-key" 644 print_line "# $OURS.${newline}key = $trusted_key"
   fi
-  ! accepts_plain_http || write "$HERE/plain-http" 644 say "# $OURS. HTTPS repositories may use plain HTTP to a node."
+  ! accepts_plain_http ||
+    stage_file "$HERE/plain-http" 644 print_line "# $OURS. HTTPS repositories may use plain HTTP to a node."
   # shellcheck disable=SC2086
-  write "$HERE/nodes" 644 printf '%s\n' $nodes
+  stage_file "$HERE/nodes" 644 printf '%s\n' $nodes
   [ -n "$bases" ] || bases=$(cat "$root$HERE/bases" 2>/dev/null)
   # shellcheck disable=SC2086
-  [ -z "$bases" ] || write "$HERE/bases" 644 printf '%s\n' $bases
-  [ -z "$(print_exclusions)" ] || write "$HERE/exclusions" 644 print_exclusions
+  [ -z "$bases" ] || stage_file "$HERE/bases" 644 printf '%s\n' $bases
+  [ -z "$(print_exclusions)" ] || stage_file "$HERE/exclusions" 644 print_exclusions
 }
 
 # Prints the excluded hosts and repositories, one per line: the installed list, and those given with --exclude. `none`
@@ -251,25 +252,25 @@ print_exclusions() (
   for excluded in $(cat "$root$HERE/exclusions" 2>/dev/null) $exclusions; do
     if [ "$excluded" = none ]; then list=''; else is_listed "$excluded" "$list" || list="$list $excluded"; fi
   done
-  for excluded in $list; do say "$excluded"; done
+  for excluded in $list; do print_line "$excluded"; done
 )
 
 # Lists the excluded hosts and repositories, if there are any.
 describe_exclusions() {
   excluded=$(print_exclusions | tr '\n' ' ')
-  [ -z "$excluded" ] || tell "Excluded from the cache: $(names "${excluded% }")"
+  [ -z "$excluded" ] || queue_result "Excluded from the cache: $(join_with_commas "${excluded% }")"
 }
 
 # Stages all files that one package manager needs.
 # Sets $family, $obstacle and $is_any_installed. Appends the family to $chosen if it has files, and otherwise
 # to $left_out.
-prepare() { # FAMILY
+stage_family() { # FAMILY
   ! is_listed "$1" "$TOOLS" || return 0
   [ "$1" != builds ] || are_builds_requested || return 0
   family=$1
   eval "place=\$${family}_place"
   if [ ! -e "$root$place" ]; then
-    ! is_listed "$family" "$requested" || leave "$family is not installed: $root$place does not exist" Skipped
+    ! is_listed "$family" "$requested" || queue_not_cached "$family is not installed: $root$place does not exist" Skipped
     return 0
   fi
   is_any_installed=yes
@@ -303,7 +304,7 @@ test_family() { # FAMILY
     report_family
     [ -n "$root" ] || check_services
   else
-    give_up - "$family: ${why:-the imirror hook does not work on this machine}"
+    uninstall_and_report - "$family: ${why:-the imirror hook does not work on this machine}"
   fi
 }
 
@@ -313,19 +314,20 @@ report_family() {
   is_any_working=yes
   [ "$action" != check ] || return 0
   if [ -n "$dry_run" ]; then
-    tell "$family: would try the cache at $(names "$nodes") first (not tested because of --dry-run)"
+    queue_result "$family: would try the cache at $(join_with_commas "$nodes") first (not tested because of --dry-run)"
   elif [ -n "$root" ]; then
-    tell "$family: will try $(names "$nodes") first (not tested under $root)"
+    queue_result "$family: will try $(join_with_commas "$nodes") first (not tested under $root)"
   elif [ -n "$ready" ]; then
-    tell "$family: cached by $(names "$nodes") from now on: $ready"
+    queue_result "$family: cached by $(join_with_commas "$nodes") from now on: $ready"
   else
-    tell "$family: will try $(names "$nodes") first, but no repository was served from the cache during the test"
+    queue_result "$family: will try $(join_with_commas "$nodes") first, but no repository was served from the cache \
+during the test"
   fi
 }
 
 # Prints why each package manager or tool could not be set up, and exits with an error. The exit trap then rolls back
 # the setup.
-nothing_set_up() {
+fail_nothing_set_up() {
   describe_binary
   cat "$work/messages" >&2
   fail "nothing was changed: cannot set up${requested:- any package manager on this machine}"
@@ -360,7 +362,7 @@ remove_setup() {
     cat "$work/messages" "$work/notes"
     fail "the setup was not removed completely. Fix the problems above and run --undo again." $EXIT_NOT_REVERTED
   fi
-  finish 'imirror is not set up on this machine.' 'Setup removed.'
+  print_results 'imirror is not set up on this machine.' 'Setup removed.'
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
 
@@ -373,7 +375,7 @@ remove_state() {
   if [ -d /run/systemd/system ]; then
     # A service such as PackageKit may still be reading the configuration copies in the subdirectories. They disappear
     # at the next boot.
-    each "$RUN" '*' remove_plain_file
+    for_each_file "$RUN" '*' remove_plain_file
     rmdir "$RUN" 2>/dev/null || :
   else
     rm -rf "$RUN"
@@ -413,10 +415,10 @@ stage_script_copy() {
     # Drop the site variables that the node inserted before the `#!` line, so that the installed copy of the script uses
     # the installed settings.
     # shellcheck disable=SC2016 # `$` is sed's address of the last line
-    write "$SELF" 755 sed -n '/^#!/,$p' "$work/script"
+    stage_file "$SELF" 755 sed -n '/^#!/,$p' "$work/script"
     stage_command_link
   else
-    note "This script could not be saved as $SELF. \
+    queue_note "This script could not be saved as $SELF. \
 To undo the setup, run the setup command again as root, and end it with: sh -s -- --undo"
   fi
 }
@@ -425,9 +427,9 @@ To undo the setup, run the setup command again as root, and end it with: sh -s -
 # inserts as the second line.
 print_own_script() ( # "NODE…"
   for source in $1; do
-    text=$(get 30 "http://$source/-/setup.sh" | sed 2d) checksum=$(say "$text" | sha256sum)
+    text=$(get 30 "http://$source/-/setup.sh" | sed 2d) checksum=$(print_line "$text" | sha256sum)
     [ "${checksum%% *}" = "${IMIRROR_SCRIPT:-none}" ] || continue
-    say "$text" | sed "1a IMIRROR_SCRIPT=$IMIRROR_SCRIPT"
+    print_line "$text" | sed "1a IMIRROR_SCRIPT=$IMIRROR_SCRIPT"
     exit
   done
   exit 1
@@ -436,7 +438,7 @@ print_own_script() ( # "NODE…"
 # Stages the link to $SELF, unless /usr is read-only.
 stage_command_link() {
   [ -w "$root${COMMAND_LINK%/*}" ] || [ -h "$root$COMMAND_LINK" ] || return 0
-  write_link "$COMMAND_LINK" "..${SELF#/usr}"
+  stage_link "$COMMAND_LINK" "..${SELF#/usr}"
 }
 
 # Succeeds if $0 is this script. In a pipe, $0 is the shell's name, and any user could have created a file with that
@@ -460,7 +462,7 @@ is_listed() { # WORD "WORD…"
 
 # Runs COMMAND once for each matching file, with the file as its last argument.
 # Sets $file.
-each() { # DIRECTORY PATTERN COMMAND…
+for_each_file() { # DIRECTORY PATTERN COMMAND…
   searched=$1 pattern=$2
   shift 2
   set +f
@@ -475,8 +477,8 @@ each() { # DIRECTORY PATTERN COMMAND…
 # Succeeds if FILE exists in one of the library directories under /usr, and contains TEXT if that is given.
 has_library() { # FILE [TEXT]
   library=$1
-  if [ $# = 1 ]; then set -- say; else set -- grep -lF "$2"; fi
-  [ -n "$(for libraries in lib lib64 'lib/*'; do each "$root/usr" "$libraries/$library" "$@"; done)" ]
+  if [ $# = 1 ]; then set -- print_line; else set -- grep -lF "$2"; fi
+  [ -n "$(for libraries in lib lib64 'lib/*'; do for_each_file "$root/usr" "$libraries/$library" "$@"; done)" ]
 }
 
 # Prints a self-contained shell program: the `#!` line, the comment that marks the file as imirror's, the shared shell
@@ -484,7 +486,7 @@ has_library() { # FILE [TEXT]
 # Reads $OURS, $SELF, $root.
 shell_program() { # NAME
   interpreter_line
-  say "# $OURS; $SELF --undo deletes it."
+  print_line "# $OURS; $SELF --undo deletes it."
   program environment.sh
   program client.sh
   program "$1"
@@ -498,8 +500,8 @@ interpreter_line() {
     *bash)
       # shellcheck disable=SC2016
       ! grep -qs split-string "$root/usr/bin/env" ||
-        { say '#!/usr/bin/env -S IMIRROR_LC_ALL=${LC_ALL} LC_ALL=C /bin/sh -p' && return; }
+        { print_line '#!/usr/bin/env -S IMIRROR_LC_ALL=${LC_ALL} LC_ALL=C /bin/sh -p' && return; }
       ;;
   esac
-  say '#!/bin/sh'
+  print_line '#!/bin/sh'
 }

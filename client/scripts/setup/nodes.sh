@@ -20,7 +20,7 @@ find_source_port() {
     source=${IMIRROR_SOURCE%:*}:$port
     is_node "$source" || continue
     IMIRROR_SITE=$(for node in $IMIRROR_SITE; do
-      if [ "$node" = "$IMIRROR_SOURCE" ]; then say "$source"; else say "$node"; fi
+      if [ "$node" = "$IMIRROR_SOURCE" ]; then print_line "$source"; else print_line "$node"; fi
     done)
     IMIRROR_SOURCE=$source
     return
@@ -37,7 +37,7 @@ choose_nodes() {
   # has no route to them, so leave them out.
   if [ -n "$is_served" ] && [ -n "$responding" ]; then
     nodes=''
-    for node in $responding; do nodes="${nodes:+$nodes }$(lasting_name "$node")"; done
+    for node in $responding; do nodes="${nodes:+$nodes }$(print_stable_address "$node")"; done
     responding=$nodes
   fi
   alive=${responding%% *} sources=$responding
@@ -46,7 +46,7 @@ choose_nodes() {
   if is_pin_current; then
     # Let the imirror binary choose the node. The nodes from the first setup may have been replaced, and their addresses
     # may now belong to another site.
-    ! can_ask_binary || alive=$(ask_binary)
+    ! can_run_node_choice || alive=$(run_node_choice)
     [ -z "$alive" ] || return 0
   fi
   for node in $nodes; do is_listed "$node" "$responding" || report_silent_node "$node"; done
@@ -77,13 +77,13 @@ has_same_nodes() {
 # Reads $nodes.
 protect_working_nodes() {
   working=$(find_installed_node)
-  [ -z "$working" ] || fail "nothing was changed: no node responds at $(names "$nodes"), but this machine uses \
+  [ -z "$working" ] || fail "nothing was changed: no node responds at $(join_with_commas "$nodes"), but this machine uses \
 $working, which does. Check the address, or add --force to replace the nodes anyway." $EXIT_NO_NODE
 }
 
 # Prints the node that the installed hooks would use now, if there is one.
 find_installed_node() {
-  if [ -e "$root$HERE/site" ]; then ask_binary; else responding_nodes "$(installed_nodes)" | cut -d ' ' -f 1; fi
+  if [ -e "$root$HERE/site" ]; then run_node_choice; else responding_nodes "$(installed_nodes)" | cut -d ' ' -f 1; fi
 }
 
 # Succeeds if the installed setup has an automatic node list.
@@ -92,13 +92,13 @@ has_automatic_list() {
 }
 
 # Succeeds if this machine has a pinned site key and the installed imirror binary runs.
-can_ask_binary() {
+can_run_node_choice() {
   [ -e "$root$HERE/site" ] && [ -s "$root$BINARY" ] && "$root$BINARY" client choose --help
 } </dev/null >/dev/null 2>&1
 
 # Prints the node that the installed imirror binary chooses, if there is one. The binary works on a copy of its state
 # files, so that this query changes nothing.
-ask_binary() { # [OPTION]
+run_node_choice() { # [OPTION]
   mkdir -p "$work/choice"
   cp "$root$HERE/site" "$root$STATE/state.json" "$work/choice"
   "$root$BINARY" client choose --directory "$work/choice" "$@"
@@ -134,11 +134,11 @@ report_silent_node() { # NODE
     fail "--node $1: cannot resolve the host name; nothing was changed"
   if ! command -v curl >/dev/null && ! command -v wget >/dev/null; then
     [ "$1" = "${IMIRROR_SOURCE:-}" ] ||
-      warn "cannot check whether $1 responds, because neither curl nor wget is installed"
+      queue_warning "cannot check whether $1 responds, because neither curl nor wget is installed"
     return
   fi
   refusal=$(get 2 "http://$1/-/setup" | sed -n 's/^# Refused: //p' | tr -cd ' -~')
-  warn "${refusal:-no node responds at $1. If the node is running, check that its firewall allows this machine}" \
+  queue_warning "${refusal:-no node responds at $1. If the node is running, check that its firewall allows this machine}" \
     "${IMIRROR_OTHER_PORTS:+If the node has another port, end the setup command with: sh -s -- --site ${1%:*}:PORT}"
 }
 
@@ -152,13 +152,13 @@ has_address() { # NODE
 
 # Prints the node's host name and port if that name resolves to the same address on this machine, and otherwise NODE. An
 # IP address is more likely to change than a name.
-lasting_name() { # NODE
+print_stable_address() { # NODE
   name=$(get 2 "http://$1/-/api/status?members" | sed -n 's/^{"node":{"name":"\([A-Za-z0-9.-]\{1,\}\)".*/\1/p')
   address=${1%:*}
   address=${address#[}
   case $newline$([ -z "$name" ] || timeout 2 getent ahosts "$name" 2>/dev/null) in
-    *"$newline${address%]} "*) say "$name:${1##*:}" ;;
-    *) say "$1" ;;
+    *"$newline${address%]} "*) print_line "$name:${1##*:}" ;;
+    *) print_line "$1" ;;
   esac
 }
 
@@ -177,12 +177,12 @@ is_pin_current() {
 # the pinned one. A setup without a binary keeps its key in a file of its own.
 print_installed_key() (
   key=$(sed -n 's/^key *= *//p' "$root$HERE/site" "$root$HERE/site-key")
-  # `ask_binary` may have found a newer key.
+  # `run_node_choice` may have found a newer key.
   state=$work/choice/state.json
   [ -e "$state" ] || state=$root$STATE/state.json
   ! grep -qF "\"pinned_key\": \"$key\"" "$state" ||
     key=$(sed -n 's/^  "key": "\([A-Za-z0-9_-]*\)",$/\1/p' "$state")
-  say "$key"
+  print_line "$key"
 ) 2>/dev/null
 
 # Writes the site key to pin into $work/site. A client without a key has a fixed list, and reaches its nodes over plain HTTP.
@@ -195,7 +195,7 @@ pin_site() {
     return 0
   elif is_pin_current; then
     trusted_key=$(print_installed_key)
-    cp "$root$HERE/site" "$work/site" || no_room
+    cp "$root$HERE/site" "$work/site" || fail_no_space
   elif [ -z "$binary" ]; then
     return 0
   elif "$binary" client pin ${trusted_key:+--key="$trusted_key"} ${fixed_nodes:+--fixed} $nodes \
@@ -205,16 +205,16 @@ pin_site() {
   else
     why=$(sed 's/^imirror: //' "$work/error")
     [ -z "$trusted_key" ] || fail "nothing was changed: $why. To trust another site, add --site-key KEY"
-    [ -n "$alive$fixed_nodes" ] || fail "nothing was changed: no node responds at $(names "$nodes"). To set up this \
+    [ -n "$alive$fixed_nodes" ] || fail "nothing was changed: no node responds at $(join_with_commas "$nodes"). To set up this \
 machine while its site is unreachable, specify the site key too (--site-key)." $EXIT_NO_NODE
     : >"$work/site"
-    warn "this machine has no site key, so its HTTPS repositories bypass the cache: $why" \
+    queue_warning "this machine has no site key, so its HTTPS repositories bypass the cache: $why" \
       'Run the setup command again while a node responds, or add the option --site-key.'
     return 0
   fi
   [ -n "$site_nodes" ] || return 0
   is_following=yes
-  note 'This machine updates its node list automatically, so it will also use nodes that are added later.'
+  queue_note 'This machine updates its node list automatically, so it will also use nodes that are added later.'
 }
 
 # Warns about each responding node that this machine will refuse.
@@ -223,7 +223,7 @@ report_nodes_of_other_sites() {
   case $responding in *' '*) ;; *) return 0 ;; esac
   for node in $responding; do
     "$binary" client pin --key="$trusted_key" "$node" >/dev/null 2>&1 </dev/null ||
-      warn "$node will not be used, because it belongs to another site. Join the nodes with \`sudo imirror join TOKEN\`"
+      queue_warning "$node will not be used, because it belongs to another site. Join the nodes with \`sudo imirror join TOKEN\`"
   done
 }
 

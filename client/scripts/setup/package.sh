@@ -49,7 +49,7 @@ read_package_settings() {
     [ -z "$fixed_nodes" ] || [ -z "$site_nodes" ] ||
       fail "$position: \`node\` sets a fixed list of nodes, so it cannot be combined with \`site\`" $EXIT_USAGE
   done <<END
-$(say "$settings" | tr "\\r\"'," '    ')
+$(print_line "$settings" | tr "\\r\"'," '    ')
 END
   site_key=${given_key:-$site_key} exclusions=$exclusions$given_exclusions
 }

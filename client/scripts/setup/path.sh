@@ -7,7 +7,7 @@
 # block the wrapper.
 # Reads $family. Sets $place to the wrapper's directory, $real_directory to the package manager's, and $forbidden to
 # the first path that a sudo rule would block.
-in_path() { # NAME
+stage_wrapper() { # NAME
   real_directory=''
   for directory in /usr/bin /usr/sbin /bin /sbin; do
     if [ -x "$root$directory/$1" ] && ! is_ours "$directory/$1"; then
@@ -37,10 +37,10 @@ in_path() { # NAME
     return 1
   fi
   [ -n "$place" ] || place=/usr/local/bin
-  write "$place/$1" 755 shell_program "$1"
+  stage_file "$place/$1" 755 shell_program "$1"
   report_path_order "$1" "$place"
   [ -z "$real_directory" ] ||
-    note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
+    queue_note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
 }
 
 # Reports each PATH in $work/paths in which the package manager comes before its wrapper.
@@ -48,7 +48,7 @@ in_path() { # NAME
 report_path_order() { # NAME WRAPPER_DIRECTORY
   while read -r user path; do
     if [ -z "$path" ] || precedes_real_program "$2"; then continue; fi
-    leave "$1 when run by $user: $real_directory comes before the imirror wrapper in PATH"
+    queue_not_cached "$1 when run by $user: $real_directory comes before the imirror wrapper in PATH"
     # The PATH of this run, which may be a cron job, says nothing about the machine unless sudo has set it.
     [ "$user:$sudo" = you:sudo ] || record_verdict hook "$skipped"
   done <"$work/paths"
@@ -57,7 +57,7 @@ report_path_order() { # NAME WRAPPER_DIRECTORY
 # Tells the administrator how an open shell finds the wrappers that this run has written.
 suggest_rehash() {
   ! grep -Eq 'bin/(apk|dnf5?|microdnf|pacman|yum|zypper)$' "$work/changed" ||
-    suggest 'A shell that has already run the package manager bypasses the cache until you run: hash -r'
+    queue_suggestion 'A shell that has already run the package manager bypasses the cache until you run: hash -r'
 }
 
 # Reports that a package manager gets no wrapper because of `sudo_forbids`.
@@ -71,7 +71,7 @@ report_sudo_rule() { # PROGRAM_PATH WRAPPER_PATH
 sudo_forbids() { # WRAPPER_PATH
   for rules_directory in /usr/etc /etc; do
     cat "$root$rules_directory/sudoers" 2>/dev/null
-    each "$root$rules_directory/sudoers.d" '*' cat
+    for_each_file "$root$rules_directory/sudoers.d" '*' cat
   done | grep -v -e '^[[:space:]]*#' -e '^[[:space:]]*Defaults' >"$work/rules"
   ! grep -qF -e "$1" "$work/rules" &&
     grep -Eq "(^|[^[:alnum:]_/])(/usr)?/s?bin/(${1##*/}|[*]?)([[:space:],]|\$)" "$work/rules"
@@ -84,18 +84,18 @@ find_paths() {
   if [ -n "$root" ]; then
     secure=$(cat "$root"/usr/etc/sudoers "$root"/etc/sudoers 2>/dev/null |
       sed -n 's/^Defaults.*secure_path *= *"\{0,1\}\([^"]*\).*/\1/p' | tail -n 1)
-    say "sudo ${secure:-/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin}"
+    print_line "sudo ${secure:-/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin}"
     return
   fi
-  say "you $PATH"
-  if [ -n "${SUDO_USER:-}" ]; then sudo=you; else say "sudo $(path_under sudo -n sh -c)"; fi
-  say "root $(path_under env -i HOME="$(print_root_home)" USER=root LOGNAME=root TERM=dumb sh -lc)"
-  say "services $(timeout 5 systemctl show-environment 2>/dev/null </dev/null | sed -n 's/^PATH=//p')"
+  print_line "you $PATH"
+  if [ -n "${SUDO_USER:-}" ]; then sudo=you; else print_line "sudo $(path_under sudo -n sh -c)"; fi
+  print_line "root $(path_under env -i HOME="$(print_root_home)" USER=root LOGNAME=root TERM=dumb sh -lc)"
+  print_line "services $(timeout 5 systemctl show-environment 2>/dev/null </dev/null | sed -n 's/^PATH=//p')"
 }
 
 # Prints root's home directory. Under sudo, $HOME can belong to a user, whose profile root must not run.
 print_root_home() {
-  sed -n 's/^root:.*:\([^:]*\):[^:]*$/\1/p' /etc/passwd 2>/dev/null | grep . || say /root
+  sed -n 's/^root:.*:\([^:]*\):[^:]*$/\1/p' /etc/passwd 2>/dev/null | grep . || print_line /root
 }
 
 # Prints the PATH that is in effect under COMMAND, which must accept a shell command as its last argument.
@@ -124,7 +124,7 @@ is_same_directory() { # DIRECTORY DIRECTORY
 
 # Tests the wrapper by requesting from the node every repository that the wrapper would redirect there.
 # Reads $node. Sets $user_agent and $ready, and $why on failure.
-check_in_path() { # NAME USER-AGENT
+check_wrapper() { # NAME USER-AGENT
   user_agent=$2
   wrapper=$(sed -n "s,^$1 \\(/usr/.*bin/$1\\)\$,\\1,p" "$work/files" | sed -n 1p)
   "$wrapper" --imirror >"$work/shown" 2>/dev/null </dev/null || {
@@ -140,7 +140,7 @@ check_in_path() { # NAME USER-AGENT
         name=${name% *}
         name=${name%/*/APKINDEX.tar.gz}
         name=${name%/*/Packages.adb}
-        if node_stores "$at"; then ready "$name"; else report_uncached_repository "$name" "$why"; fi
+        if node_stores "$at"; then record_cached "$name"; else report_uncached_repository "$name" "$why"; fi
         ;;
       '#- '*) report_uncached_repository "${name%%: *}" "${name#*: }" ;;
     esac

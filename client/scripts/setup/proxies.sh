@@ -10,10 +10,10 @@ describe_bypassed_proxies() {
   for family in $chosen; do
     if grep -q "^!$family - " "$work/failed" || ! find_proxy; then continue; fi
     if [ "$family" = builds ]; then subject='A build'; else subject=$family; fi
-    note "$subject $verb the cache without its proxy ${proxy##*@}."
+    queue_note "$subject $verb the cache without its proxy ${proxy##*@}."
   done
   [ -z "$subject" ] ||
-    note "The proxy's rules and logs no longer apply to cached repositories. To keep one on the proxy, use --exclude."
+    queue_note "The proxy's rules and logs no longer apply to cached repositories. To keep one on the proxy, use --exclude."
 }
 
 # Succeeds if the current package manager or tool has a proxy that is not a node.
@@ -29,6 +29,6 @@ find_proxy() {
 # Reads $family.
 print_proxies() {
   ! command -v "${family}_proxy" >/dev/null || "${family}_proxy"
-  { [ -n "$root" ] || env; grep '' "$root/etc/environment"; each "$root/etc/profile.d" '*.sh' grep ''; } 2>/dev/null |
+  { [ -n "$root" ] || env; grep '' "$root/etc/environment"; for_each_file "$root/etc/profile.d" '*.sh' grep ''; } 2>/dev/null |
     tr -d "\"'" | grep -iE '^(export +)?(https?|all)_proxy=' | sed 's/^[^=]*=//'
 }

@@ -30,7 +30,7 @@ user_controlled() ( # ROOT PATH…
       ????????w* | ?????w????+) false ;;
       ?????w*) is_listed "$group" "$groups" ;;
     esac && continue
-    say "${name%% -> *}" && break
+    print_line "${name%% -> *}" && break
   done
 ) 2>/dev/null
 
@@ -51,7 +51,7 @@ lock() {
   umask 077
   while { true >>"$lock_file"; } 2>/dev/null; do
     exec 9<>"$lock_file"
-    flock -n 9 || { say 'imirror: waiting for another imirror-setup or imirror-refresh.service' >&2 && flock 9; }
+    flock -n 9 || { print_line 'imirror: waiting for another imirror-setup or imirror-refresh.service' >&2 && flock 9; }
     # Content means that the previous holder has deleted this file, which then excludes nobody.
     read -r _ <&9 || { is_locked=yes && break; }
   done
@@ -61,6 +61,6 @@ lock() {
 # Deletes the lock file and releases its lock. Child processes inherit the lock and may outlive this script.
 # Reads $lock_file.
 unlock() {
-  rm -f "$lock_file" && say deleted >&9
+  rm -f "$lock_file" && print_line deleted >&9
   flock -u 9
 } 2>/dev/null

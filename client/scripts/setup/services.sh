@@ -6,8 +6,8 @@ UNITS=/etc/systemd/system
 
 # Stages a systemd unit or drop-in as a file of the current package manager.
 # Reads $family.
-unit() { # NAME TEXT
-  write "$UNITS/$1" 644 say "# $OURS; $SELF --undo deletes it.
+stage_unit() { # NAME TEXT
+  stage_file "$UNITS/$1" 644 print_line "# $OURS; $SELF --undo deletes it.
 $2"
 }
 
@@ -25,28 +25,28 @@ has_service() { # NAME
 # seconds for a service.
 # COMMAND receives the path of the copy, and runs again whenever a WATCHED path changes.
 # Fails if the service is not installed. Reads $family.
-show_copy() { # SERVICE NAME FILE COMMAND [LINE [WATCHED…]]
+stage_service_copy() { # SERVICE NAME FILE COMMAND [LINE [WATCHED…]]
   service=$1 copier=imirror-$2 shown=$3 command=$4 line=${5:-} copy=$RUN/$2/${3##*/}
   shift $(($# > 4 ? 5 : 4))
   has_service "$service" || return
   # zypper's copies contain no address, and its resolver starts a relay for the service.
   relay_unit='' relay_lines=''
   [ "$family" = zypper ] || service_relay
-  unit "$service.service.d/imirror.conf" "[Unit]
+  stage_unit "$service.service.d/imirror.conf" "[Unit]
 Wants=$copier.service${1:+ $copier.path}${relay_unit:+ $relay_unit}
 After=$copier.service${1:+ $copier.path}
 
 [Service]
 BindPaths=-$copy:$shown${line:+$newline$line}"
-  say "$family $service $shown" >>"$work/bound"
-  unit "$copier.service" "[Unit]
+  print_line "$family $service $shown" >>"$work/bound"
+  stage_unit "$copier.service" "[Unit]
 Description=Copy of $shown that uses an IntelligentMirror node
 StartLimitIntervalSec=0${relay_unit:+${newline}Wants=$relay_unit${newline}After=$relay_unit}
 
 [Service]
 Type=oneshot$relay_lines
 ExecStart=-/bin/sh -c 'test -e $shown && timeout 12 $command$copy || rm -f $copy'"
-  [ $# = 0 ] || unit "$copier.path" "[Unit]
+  [ $# = 0 ] || stage_unit "$copier.path" "[Unit]
 Description=Watch for changes that affect the copy of $shown
 StopWhenUnneeded=yes
 
@@ -60,7 +60,7 @@ $(printf 'PathChanged=%s\n' "$@")"
 service_relay() {
   relay_unit=imirror-relay-$family.service relay_file=/run/imirror-relay-$family/address
   relay_lines="${newline}Environment=_imirror_relay=none${newline}EnvironmentFile=-$relay_file"
-  grep -qF " $UNITS/$relay_unit" "$work/files" || unit "$relay_unit" "[Unit]
+  grep -qF " $UNITS/$relay_unit" "$work/files" || stage_unit "$relay_unit" "[Unit]
 Description=Relay from the services of $family to an IntelligentMirror node
 ConditionPathExists=$HERE/site
 StopWhenUnneeded=yes
@@ -82,7 +82,7 @@ check_services() {
   while read -r owner service shown; do
     if [ "$owner" != "$family" ] || ! grep -qF " $UNITS/$service.service.d/" "$work/files"; then continue; fi
     ! can_bind "$shown" || continue
-    give_up "$UNITS/$service.service.d/imirror.conf" \
+    uninstall_and_report "$UNITS/$service.service.d/imirror.conf" \
       "$service: systemd cannot bind-mount a copy of $shown on this machine, so the service bypasses the cache"
   done <"$work/bound"
 }

@@ -12,17 +12,17 @@ show_status() {
   alive=$(find_installed_node)
   show_node
   if [ -n "$binary" ]; then
-    say "Binary: $BINARY_FILE ($("$binary" --version))"
+    print_line "Binary: $BINARY_FILE ($("$binary" --version))"
   else
-    say "Binary: no usable imirror binary, because $no_binary"
+    print_line "Binary: no usable imirror binary, because $no_binary"
   fi
   sed -n "s,^[^ ]* $UNITS/\\([^/]*\\)\$,Unit: \\1,p" "$work/known" | sort -u
-  for name in ${families:-$FAMILIES}; do prepare "$name"; done
+  for name in ${families:-$FAMILIES}; do stage_family "$name"; done
   for family in $chosen; do ready='' && show_family; done
   staged_list=$root$HERE/files
   if [ -z "$root" ] && [ -n "$alive" ]; then process_tools show_family status; else process_tools show_family setup; fi
   [ -n "$families" ] || describe_nested_systems
-  describe_jobs tell
+  describe_jobs queue_result
   describe_exclusions
   cat "$work/messages"
   send_repository_report
@@ -34,27 +34,27 @@ show_status() {
 # Reads $binary.
 describe_nested_systems() {
   are_builds_requested || { [ -z "$binary" ] && has_only_musl "$root"; } || ! has_program podman dockerd ||
-    leave "packages in image builds and CI jobs: the default setup leaves them out. Run \`imirror-setup --family builds\`"
+    queue_not_cached "packages in image builds and CI jobs: the default setup leaves them out. Run \`imirror-setup --family builds\`"
   ! has_program podman dockerd containerd incus lxc systemd-nspawn debootstrap mmdebstrap mock schroot ||
-    leave "packages in other containers and chroots: they have their own package managers. Run the setup command \
+    queue_not_cached "packages in other containers and chroots: they have their own package managers. Run the setup command \
 inside them"
 }
 
 # Prints which node is used, and why.
 # Reads $alive, $nodes and $binary. Sets $is_following.
 show_node() {
-  say "Node: ${alive:-none}"
-  if can_ask_binary; then
-    ask_binary --explain | sed 's/^/  /'
+  print_line "Node: ${alive:-none}"
+  if can_run_node_choice; then
+    run_node_choice --explain | sed 's/^/  /'
   elif [ -e "$root$HERE/site" ]; then
-    say '  The imirror binary does not run, so downloads bypass the cache. Run the setup command again.'
+    print_line '  The imirror binary does not run, so downloads bypass the cache. Run the setup command again.'
   else
-    say "  This machine has a fixed list and uses the first node that responds, over plain HTTP: $(names "$nodes")"
+    print_line "  This machine has a fixed list and uses the first node that responds, over plain HTTP: $(join_with_commas "$nodes")"
   fi
   if has_automatic_list; then
     is_following=yes
   elif [ -n "$binary" ] && [ ! -e "$root/var/lib/imirror-workstation" ]; then
-    say '  To update the node list automatically instead, run the setup command again without --node.'
+    print_line '  To update the node list automatically instead, run the setup command again without --node.'
   fi
 }
 
@@ -68,15 +68,15 @@ show_family() {
     # The setup may have left it out on purpose, so it counts only if --family selects it.
     [ -n "$families" ] || discard_verdicts
   elif [ -n "$root" ]; then
-    tell "$family: set up (not tested under $root)"
+    queue_result "$family: set up (not tested under $root)"
   elif [ -z "$alive" ]; then
-    leave "$family: no node responds"
+    queue_not_cached "$family: no node responds"
   elif ! is_listed "$family" "$TOOLS" && ! "${family}_check"; then
     report_bypass hook \
       "$family: ${why:-the imirror hook does not work on this machine}. Run $SELF to repair the setup"
   elif [ -n "$ready" ]; then
-    tell "$family: cached by $alive: $ready"
+    queue_result "$family: cached by $alive: $ready"
   else
-    tell "$family: set up, but no repository was served from the cache during the test"
+    queue_result "$family: set up, but no repository was served from the cache during the test"
   fi
 }

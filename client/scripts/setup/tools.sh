@@ -36,7 +36,7 @@ run_tools() { # SUBCOMMAND [OPTION…]
   [ -n "$dry_run" ] || ignore_signals
   if [ ! -e "$work/tools" ] || { [ -z "$dry_run" ] && [ -e "$root$HERE/journal" ]; }; then
     settle_journal
-    [ -n "$why" ] || nothing_set_up
+    [ -n "$why" ] || fail_nothing_set_up
     fail "nothing was changed: $why"
   elif [ -n "$dry_run" ]; then
     while IFS= read -r previewed; do stage_preview "$previewed"; done <"$work/previewed"
@@ -62,7 +62,7 @@ settle_journal() {
 
 # Stages a file change that the imirror binary would make, so that --dry-run shows the change.
 stage_preview() { # PATH
-  if exists "$work/preview$1"; then change "$root$1" "$work/preview$1"; else change "$root$1"; fi
+  if exists "$work/preview$1"; then stage_change "$root$1" "$work/preview$1"; else stage_change "$root$1"; fi
 }
 
 # Sets up or tests the tools, and calls REPORTER for each that works. Without a binary, their setup is left unchanged.
@@ -82,7 +82,7 @@ process_tools() { # REPORTER SUBCOMMAND [OPTION…]
     if ! covers_tool "$family" || ! is_listed "$family" "$known_families $present"; then continue; fi
     is_any_installed=yes
     if is_listed "$family" "$known_families"; then
-      tell "$family: the earlier setup was kept: $why"
+      queue_result "$family: the earlier setup was kept: $why"
       # A binary of an earlier version still runs the local proxy.
       [ -n "$binary" ] || record_verdict hook "Not cached: $family: $why"
     else
@@ -116,7 +116,7 @@ undo_tools() {
     if check_edited_files && { ! command -v "revert_$family" >/dev/null || "revert_$family"; }; then
       removed="$removed $family"
     else
-      lose "$edited: $why"
+      record_not_reverted "$edited: $why"
     fi
   done
 }
@@ -146,7 +146,7 @@ check_edited_files() {
 }
 
 revert_docker() {
-  revert_file remove_docker_mirror /etc/docker/daemon.json && note 'Restart Docker after the undo.'
+  revert_file remove_docker_mirror /etc/docker/daemon.json && queue_note 'Restart Docker after the undo.'
 }
 
 revert_containerd() { revert_file remove_containerd_path /etc/containerd/config.toml; }
@@ -161,7 +161,7 @@ revert_snap() {
 } </dev/null 2>/dev/null
 
 revert_ostree() {
-  each "$root/etc/ostree/remotes.d" '*.conf' say >"$work/remotes"
+  for_each_file "$root/etc/ostree/remotes.d" '*.conf' print_line >"$work/remotes"
   while IFS= read -r remote; do revert_file remove_mirror_lists "${remote#"$root"}" || return; done <"$work/remotes"
 }
 
@@ -171,10 +171,10 @@ revert_file() { # FILTER PATH
   edited=$2 why='the file is a link that points outside the target system, or a user other than root can change it'
   follow_link "$root$2" || return
   [ -s "$file" ] || return 0
-  { cp -p "$file" "$work/edited" && "$1" <"$file" >"$work/edited"; } || no_room
+  { cp -p "$file" "$work/edited" && "$1" <"$file" >"$work/edited"; } || fail_no_space
   why='this file still refers to the local proxy; remove 127.0.0.1:3143 from this file manually'
   ! grep -q "^[^#]*$PROXY_PATTERN" "$work/edited" || return
-  if [ -s "$work/edited" ]; then change "$file" "$work/edited"; else change "$file"; fi
+  if [ -s "$work/edited" ]; then stage_change "$file" "$work/edited"; else stage_change "$file"; fi
 }
 
 # Sets $file to the target of a symbolic link, so that an edit does not replace the link. Fails if the target is outside

@@ -8,18 +8,18 @@ zypper_place=/etc/zypp/repos.d
 # Stages the wrapper, the URL resolver and the settings for PackageKit.
 # Reads $root. Sets $place, $zypper.
 zypper_files() {
-  in_path zypper || return
-  write /usr/lib/zypp/plugins/urlresolver/imirror 755 shell_program zypper-url
+  stage_wrapper zypper || return
+  stage_file /usr/lib/zypp/plugins/urlresolver/imirror 755 shell_program zypper-url
   zypper=$place/zypper
   # A user's zypper accepts root's metadata only through the wrapper, and a user's PATH can lack the sbin directories.
   if ! is_same_directory "$place" /usr/local/bin && [ "$forbidden" != /usr/local/bin/zypper ] &&
     { ! exists "$root/usr/local/bin/zypper" || is_ours /usr/local/bin/zypper; }; then
-    write /usr/local/bin/zypper 755 shell_program zypper
+    stage_file /usr/local/bin/zypper 755 shell_program zypper
   fi
   ! has_library packagekit-backend/libpk_backend_zypp.so || zypper_for_packagekit
   for program in /usr/sbin/yast2 /usr/bin/myrlyn; do
     [ ! -e "$root$program" ] ||
-      leave "$program cannot use the imirror wrapper: it is started by its full path and edits the .repo files."
+      queue_not_cached "$program cannot use the imirror wrapper: it is started by its full path and edits the .repo files."
   done
 }
 
@@ -31,10 +31,10 @@ zypper_for_packagekit() {
   settings=/etc/zypp/zypp.conf
   if [ ! -e "$root$settings" ]; then
     settings=$settings.d/zz-imirror.conf
-    write $settings 644 \
-      say "# $OURS; $SELF --undo deletes it. For PackageKit, systemd mounts a generated file here."
+    stage_file $settings 644 \
+      print_line "# $OURS; $SELF --undo deletes it. For PackageKit, systemd mounts a generated file here."
   fi
-  show_copy packagekit zypper $settings "$zypper --imirror=" "WorkingDirectory=-$RUN/packagekit
+  stage_service_copy packagekit zypper $settings "$zypper --imirror=" "WorkingDirectory=-$RUN/packagekit
 ExecStopPost=-$zypper --imirror-end"
 }
 
@@ -55,5 +55,5 @@ zypper_remove_results() {
 # Tests that the zypper wrapper runs, and reports which repositories a node serves.
 # Sets $why if it fails.
 zypper_check() {
-  check_in_path zypper 'ZYpp 17'
+  check_wrapper zypper 'ZYpp 17'
 }

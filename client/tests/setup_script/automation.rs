@@ -55,7 +55,7 @@ fn package_manager_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
     let node = FakeNodeServingBinary::start_with_valid_binary();
     let machine = apt_machine();
     machine.write("etc/pacman.conf", b"[core]\n");
-    let failing_code = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up - 'pacman: broken'; }\n{ main \"$@\"; }\n";
+    let failing_code = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || uninstall_and_report - 'pacman: broken'; }\n{ main \"$@\"; }\n";
     let script = node.script.replace("\n{ main \"$@\"; }\n", failing_code);
     let changed = |flags| parse_json_result(machine.run_script(&script, &["sh"], flags))["changed"].clone();
     assert_eq!([changed("--json"), changed("--json"), changed("--json --check")], [true, false, false]);

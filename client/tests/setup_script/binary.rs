@@ -269,7 +269,8 @@ fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     let before = machine.snapshot_files();
     let newer = format!("{FAKE_BINARY}# newer\n");
     let node = FakeNodeServingBinary::start(newer.as_bytes(), newer.as_bytes());
-    let interrupting_code = "\ntest_family() { family=$1; give_up - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
+    let interrupting_code =
+        "\ntest_family() { family=$1; uninstall_and_report - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
     // A script's background jobs ignore SIGINT, and a shell cannot trap a signal that was ignored when it started.
     let shell = ["perl", "-e", "$SIG{INT} = 'DEFAULT'; exec @ARGV", "sh"];
     let (code, output) =

@@ -650,7 +650,10 @@ fn report_omits_passwords_with_slashes() {
     let messages = &read_script_sources()["setup/messages.sh"];
     let work = tempfile::tempdir().unwrap();
     let urls = "http://ann:12/a@host http://ann:a/@host http://ann:a@b/c@host http://host:81/@group";
-    let script = format!("{messages}\nwork='{}'; tell ''; leave '{urls}'; say \"$skipped\"", work.path().display());
+    let script = format!(
+        "{messages}\nwork='{}'; queue_result ''; queue_not_cached '{urls}'; print_line \"$skipped\"",
+        work.path().display()
+    );
     let output = run_with_interpreter(&["sh"], &script, Stdio::null());
     assert_eq!(output, "Not cached: http://host http://host http://host http://host:81/@group\n");
 }

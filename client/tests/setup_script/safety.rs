@@ -92,7 +92,7 @@ fn directory_that_a_user_can_change_stops_the_setup_in_every_shell() {
 fn temporary_directory_with_quotes_is_avoided() {
     let machine = Machine::with_files(&[("etc/x", b""), ("a \"b'/x", b"")]);
     let variable = format!("TMPDIR={}", machine.path("a \"b'").display());
-    let script = script().replace("\n{ main ", "\nremove_setup() { say \"$work $TMPDIR\"; }\n{ main ");
+    let script = script().replace("\n{ main ", "\nremove_setup() { print_line \"$work $TMPDIR\"; }\n{ main ");
     let (code, output) = machine.run_script(&script, &["env", &variable, "sh"], "--undo");
     assert!(code == 0 && output.starts_with('/') && !output.contains('"'), "{output}");
 }

@@ -109,7 +109,7 @@ fn script_and_binary_agree_on_which_paths_a_user_can_change() {
                 paths.extend([file, format!("{link}/missing")]);
             }
         }
-        let verdicts = machine.run_shell_rule("say \"$(user_controlled . \"$input\")\"", &paths);
+        let verdicts = machine.run_shell_rule("print_line \"$(user_controlled . \"$input\")\"", &paths);
         assert_eq!(verdicts.lines().count(), paths.len());
         for (path, verdict) in paths.iter().zip(verdicts.lines()) {
             match machine.machine().resolve_symlinks(path) {
