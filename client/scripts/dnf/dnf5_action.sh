@@ -34,6 +34,13 @@ for_each_option() { # RESPONSE COMMAND
 # as @System and @commandline, which download nothing but would count as repositories that bypass the node.
 # Reads $replies. Sets $main, $sections.
 convert_replies() {
+  # A response is one line with a list of options, such as:
+  #   … [ { "key": "epel.baseurl", "value": "http:\/\/host\/" }, { "key": "@System.baseurl", "value": "" } ] …
+  # sed handles one option in each cycle:
+  #   1. It ends the line after the first option, saves both parts (h), and keeps only that option.
+  #   2. It drops an internal repository, and removes JSON's backslashes.
+  #   3. It prints a repository's option as `epel]baseurl=http://host/`, and any other option or variable as `NAME=VALUE`.
+  #   4. It restores both parts (g), and starts again with the second (D).
   values=$(
     exec sed -n -e 's/" *}\([],]\| \]\)/"\n/' -e h -e 's/\n.*//' -e 's/.*"key": "@.*//' -e 's/\\\(["\\/]\)/\1/g' \
       -e 's/.*"key": "\([^"]*\)\.\([^".]*\)", "value": "\(.*\)".*/\1]\2=\3/p' \
@@ -76,6 +83,7 @@ print_list_options() {
   for directory in $directories /etc/dnf/repos.override.d /usr/share/dnf5/repos.override.d; do
     for file in "$directory"/*.repo; do [ ! -f "$file" ] || set -- "$@" "$file"; done
   done
+  # sed prints and saves (h) the ID in `[epel]`, and appends it (G) to turn `metalink=URL` into `epel.metalink`.
   exec sed -n -e '/^\[/{s/^\[\([^]]*\).*/\1/;h;p;}' \
     -e '/^\(metalink\|mirrorlist\)[ =]/{s/[ =].*//;G;s/\(.*\)\n\(.*\)/\2.\1/p;}' "$@"
 } </dev/null 2>/dev/null
