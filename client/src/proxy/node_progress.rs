@@ -112,7 +112,8 @@ impl DownloadProgress {
         }
         let are_others_progressing = self.all_silent_seconds < self.silent_seconds;
         let is_queued = are_others_progressing && self.announced_length.is_none();
-        if self.silent_seconds + if is_queued { FIRST_BYTES_ALLOWANCE_SECONDS } else { 0 } >= self.silence_seconds_max {
+        let allowance_seconds = if is_queued { FIRST_BYTES_ALLOWANCE_SECONDS } else { 0 };
+        if self.silent_seconds + allowance_seconds >= self.silence_seconds_max {
             return if are_others_progressing {
                 ProgressDecision::LeaveQueue
             } else {

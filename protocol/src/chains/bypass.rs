@@ -46,9 +46,11 @@ impl Bypass {
             Self::Allowed { slow_reviews, accepted_rate } => {
                 let is_slow = is_clearly_faster(bypassed_rate, rate)
                     && accepted_rate.is_none_or(|accepted| is_clearly_faster(rate, accepted));
-                match if is_slow { slow_reviews + 1 } else { 0 } {
-                    SLOW_REVIEWS_MAX.. => Self::TryingChain { rate_before: rate, reviews: 1 },
-                    slow_reviews => Self::Allowed { slow_reviews, accepted_rate },
+                let slow_reviews = if is_slow { slow_reviews + 1 } else { 0 };
+                if slow_reviews >= SLOW_REVIEWS_MAX {
+                    Self::TryingChain { rate_before: rate, reviews: 1 }
+                } else {
+                    Self::Allowed { slow_reviews, accepted_rate }
                 }
             }
             Self::TryingChain { rate_before, reviews: reviews @ ..TRIAL_REVIEWS } => {
