@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, ensure};
 
 use super::inventory::{FILE_LIST_PATH, InstalledFiles};
-use super::journal::FileChange;
-use super::machine::{FileOrSymlink, Machine, split_path};
-use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan};
-use super::{PROXY_ADDRESS, SUPPORTED_TOOLS, Tool, units};
+use super::machine::{FileChange, FileOrSymlink, Machine, PROXY_DEPENDENT_SETTINGS_DIRECTORY, split_path};
+use super::tool::{OwnedFiles, ThirdPartyFileEdit, Tool, ToolSetupPlan};
+use super::{SUPPORTED_TOOLS, units};
+use crate::PROXY_ADDRESS;
 
 /// A tool, such as podman or pip, together with the planned changes to its settings. An empty plan removes imirror's
 /// settings from the tool.
@@ -65,7 +65,7 @@ fn check_edited_file_can_be_left_behind(machine: &Machine, path: &str) -> Result
         return Ok(());
     }
     ensure!(
-        split_path(path).0 != units::PROXY_DEPENDENT_SETTINGS_DIRECTORY,
+        split_path(path).0 != PROXY_DEPENDENT_SETTINGS_DIRECTORY,
         "{path} has been edited, but is read only while the local proxy is installed. Move your settings to another \
          file, and delete this file"
     );

@@ -11,8 +11,8 @@ use imirror_common::digest::Algorithm;
 use super::environment::{check_login_https_proxy, check_login_proxy_variables};
 use super::installations::{find_installations, installation_prefix, plan_installation_list, require_plain_host_name};
 use super::machine::{FileOrSymlink, Machine};
-use super::plan::ToolSetupPlan;
-use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, Tool};
+use super::tool::{Tool, ToolSetupPlan};
+use crate::{INSTALL_DIRECTORY, PROXY_ADDRESS};
 
 pub(super) const PUBLIC_CHANNELS: [&str; 2] = ["conda-forge", "bioconda"];
 

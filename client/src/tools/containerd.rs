@@ -13,13 +13,13 @@ use super::environment::check_https_proxy_is_not_bypassed;
 use super::formats::toml::{line_index_of_item, parse_document, parse_toml};
 use super::formats::{array_strings, object_entries};
 use super::machine::{Machine, split_path};
-use super::plan::{ThirdPartyFileEdit, ToolSetupPlan};
 use super::registries::{
     has_hosts_toml, plan_hosts_toml_files, read_certs_d_restrictions, select_unrestricted_registries,
 };
 use super::report::NO_CRI_REASON;
 use super::service_settings::ServiceFlagsAndEnvironment;
-use super::{PROXY_ADDRESS, Tool};
+use super::tool::{CONTAINER_GROUP, ThirdPartyFileEdit, Tool, ToolSetupPlan};
+use crate::PROXY_ADDRESS;
 
 const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/config.toml";
 const REGISTRY_HOSTS_DIRECTORY: &str = "/etc/containerd/certs.d";
@@ -45,7 +45,7 @@ impl Tool for Containerd {
     }
 
     fn group(&self) -> Option<&'static str> {
-        Some(super::CONTAINER_GROUP)
+        Some(CONTAINER_GROUP)
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {

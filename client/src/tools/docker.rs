@@ -10,13 +10,13 @@ use super::environment::check_https_proxy_is_not_bypassed;
 use super::formats::shell::Variables;
 use super::formats::{array_strings, parse_json};
 use super::machine::Machine;
-use super::plan::{ThirdPartyFileEdit, ToolSetupPlan};
 use super::registries::{
     DOCKER_HUB, MirrorRestriction, has_hosts_toml, plan_hosts_toml_files, read_certs_d_restrictions,
     select_unrestricted_registries,
 };
 use super::service_settings::ServiceFlagsAndEnvironment;
-use super::{PROXY_ADDRESS, Tool};
+use super::tool::{CONTAINER_GROUP, ThirdPartyFileEdit, Tool, ToolSetupPlan};
+use crate::PROXY_ADDRESS;
 
 const DEFAULT_CONFIG_PATH: &str = "/etc/docker/daemon.json";
 const REGISTRY_HOSTS_DIRECTORY: &str = "/etc/docker/certs.d";
@@ -35,7 +35,7 @@ impl Tool for Docker {
     }
 
     fn group(&self) -> Option<&'static str> {
-        Some(super::CONTAINER_GROUP)
+        Some(CONTAINER_GROUP)
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {

@@ -7,8 +7,8 @@ use super::environment::{check_login_does_not_set, check_login_https_proxy};
 use super::formats::shell::parse_environment_file;
 use super::installations::{find_installations, installation_prefix, plan_installation_list, require_plain_host_name};
 use super::machine::Machine;
-use super::plan::ToolSetupPlan;
-use super::{PROXY_ADDRESS, Tool};
+use super::tool::{Tool, ToolSetupPlan};
+use crate::PROXY_ADDRESS;
 
 pub(super) struct Go;
 

@@ -4,11 +4,10 @@
 use anyhow::Result;
 use imirror_common::digest::Algorithm;
 
-use super::Tool;
 use super::environment::{check_login_does_not_set, check_login_proxy_variables};
 use super::installations::find_installations;
 use super::machine::Machine;
-use super::plan::ToolSetupPlan;
+use super::tool::{Tool, ToolSetupPlan};
 use crate::proxy::HUGGINGFACE_HUB_HOST;
 
 pub(super) const ENDPOINT_ADDRESS: &str = "127.0.0.1:3144";

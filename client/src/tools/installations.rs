@@ -2,9 +2,9 @@
 
 use anyhow::{Result, ensure};
 
-use super::INSTALL_DIRECTORY;
 use super::machine::Machine;
-use super::plan::ToolSetupPlan;
+use super::tool::ToolSetupPlan;
+use crate::INSTALL_DIRECTORY;
 
 /// The directories that are searched for programs such as conda and Go, in addition to those in `PATH`.
 const BIN_DIRECTORY_PATTERNS: [&str; 5] =

@@ -6,20 +6,12 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::inventory::FILE_LIST_PATH;
-use super::machine::{FileOrSymlink, Machine};
+use super::machine::{FileChange, FileOrSymlink, Machine};
 use super::units;
 
 /// The file in which the setup saves the old and new content of each file that it changes. Only root can read it,
 /// because edited files can contain passwords.
 pub(super) const ROLLBACK_JOURNAL_PATH: &str = "/usr/local/lib/imirror/journal";
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct FileChange {
-    pub(super) path: String,
-    /// The content of the path before the change, or `None` if the path did not exist.
-    pub(super) before: Option<FileOrSymlink>,
-    pub(super) after: Option<FileOrSymlink>,
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 struct RollbackJournal {

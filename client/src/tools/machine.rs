@@ -8,18 +8,36 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, sym
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use imirror_common::hashing::sha256_hex;
 use rustix::fs::{Access, XattrFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::INSTALL_DIRECTORY;
 use super::exclusions::Exclusions;
 use super::formats::ini::parse_ini;
 use super::host::Host;
 use super::ownership::is_controlled_by_user;
-use super::plan::is_unedited_imirror_text;
-use super::remotes::MIRROR_LIST_DIRECTORIES;
-use super::units::PROXY_DEPENDENT_SETTINGS_DIRECTORY;
+use crate::INSTALL_DIRECTORY;
+
+/// The first line of every file that the setup creates. Later runs and `--undo` recognise their files by it.
+pub(super) const WRITTEN_BY_IMIRROR_COMMENT: &str =
+    "# Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.";
+
+/// The text that precedes the checksum in a file's first line. `is_ours` in the setup script reads the checksum too.
+const CHECKSUM_LABEL: &str = " sha256=";
+
+/// The directory for the settings of tools that cannot fall back to upstream, and so fail without the local proxy.
+pub(super) const PROXY_DEPENDENT_SETTINGS_DIRECTORY: &str = "/usr/local/lib/imirror/settings";
+
+/// A link to [`PROXY_DEPENDENT_SETTINGS_DIRECTORY`] that exists only while systemd listens on the local proxy's port.
+/// pip, uv and others read their imirror settings through this link, so they use upstream directly when it is missing.
+pub(super) const PROXY_DEPENDENT_SETTINGS_LINK: &str = "/run/imirror-settings";
+
+/// A mirror list is stored on the same volume as the file that refers to it, because a system rollback reverts /etc but
+/// keeps /var.
+pub(super) const MIRROR_LIST_DIRECTORIES: [&str; 2] = [FLATPAK_LIST_DIRECTORY, OSTREE_LIST_DIRECTORY];
+pub(super) const FLATPAK_LIST_DIRECTORY: &str = "/var/lib/flatpak/imirror";
+pub(super) const OSTREE_LIST_DIRECTORY: &str = "/etc/ostree/imirror";
 
 /// The maximum size of a settings file. Larger files are not read.
 const SETTINGS_FILE_BYTES_MAX: u64 = 16 << 20;
@@ -40,6 +58,14 @@ impl FileOrSymlink {
     pub(super) fn file(text: String) -> Self {
         Self::File { text, mode: 0o644 }
     }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct FileChange {
+    pub(super) path: String,
+    /// The content of the path before the change, or `None` if the path did not exist.
+    pub(super) before: Option<FileOrSymlink>,
+    pub(super) after: Option<FileOrSymlink>,
 }
 
 pub(super) struct Machine<'a> {
@@ -277,6 +303,29 @@ pub(super) fn is_reserved_for_imirror(path: &str) -> bool {
     let is_under = |directory: &str| Path::new(path).starts_with(directory);
     (is_under(INSTALL_DIRECTORY) && !is_under(PROXY_DEPENDENT_SETTINGS_DIRECTORY))
         || MIRROR_LIST_DIRECTORIES.into_iter().any(is_under)
+}
+
+/// Returns `text` as a file that starts with the "Written by imirror" comment, by which later runs recognise imirror's
+/// files.
+pub(super) fn file_with_imirror_header(text: &str) -> FileOrSymlink {
+    FileOrSymlink::file(format!("{WRITTEN_BY_IMIRROR_COMMENT} Do not edit: imirror overwrites this file.\n{text}"))
+}
+
+/// Returns `text` as a file whose "Written by imirror" comment has a checksum, by which later runs detect edits.
+pub(super) fn file_with_checksum(text: &str) -> FileOrSymlink {
+    FileOrSymlink::file(format!(
+        "{WRITTEN_BY_IMIRROR_COMMENT} If you edit this file, imirror no longer updates or deletes it.\
+         {CHECKSUM_LABEL}{}\n{text}",
+        sha256_hex(text)
+    ))
+}
+
+/// Returns whether `text` starts with the "Written by imirror" comment and matches the checksum in that comment. Some
+/// files have no checksum, such as systemd units.
+fn is_unedited_imirror_text(text: &str) -> bool {
+    let (header, body) = text.split_once('\n').unwrap_or((text, ""));
+    header.starts_with("# Written by imirror")
+        && header.split_once(CHECKSUM_LABEL).is_none_or(|(_, checksum)| checksum == sha256_hex(body))
 }
 
 /// Splits a path into its directory, which is empty for the root directory, and its last component.

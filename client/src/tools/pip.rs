@@ -7,8 +7,8 @@ use super::environment::{check_login_does_not_set, check_login_proxy_variables};
 use super::formats::ini::{LineKind, parse_ini};
 use super::installations::require_plain_host_name;
 use super::machine::Machine;
-use super::plan::{ToolSetupPlan, local_proxy_path_for_url};
-use super::{PROXY_ADDRESS, Tool};
+use super::tool::{Tool, ToolSetupPlan, local_proxy_path_for_url};
+use crate::PROXY_ADDRESS;
 
 /// The possible paths of the link to pip's settings. The first has the lower precedence, so that /etc/pip.conf can
 /// override it.

@@ -14,7 +14,6 @@ use super::formats::shell::split_assignment;
 use super::formats::toml::parse_toml;
 use super::formats::{array_elements, array_strings, object_entries, parse_json};
 use super::machine::{Machine, split_path};
-use super::plan::ToolSetupPlan;
 use super::registries::{
     MirrorRestriction, check_is_unrestricted, read_certs_d_restrictions, select_unrestricted_registries,
 };
@@ -23,7 +22,8 @@ use super::system_images::{
     ATTACHMENTS_KEY, LOOKASIDE_KEYS, SIGNATURE_SETTINGS_PATH, is_image_based, is_within, parse_signature_scopes,
     signature_settings_for_mirror, system_images,
 };
-use super::{PROXY_ADDRESS, Tool};
+use super::tool::{CONTAINER_GROUP, Tool, ToolSetupPlan};
+use crate::PROXY_ADDRESS;
 
 const REGISTRIES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
 const SYSTEM_IMAGES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror-system.conf";
@@ -62,7 +62,7 @@ impl Tool for Podman {
     }
 
     fn group(&self) -> Option<&'static str> {
-        Some(super::CONTAINER_GROUP)
+        Some(CONTAINER_GROUP)
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {

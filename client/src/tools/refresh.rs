@@ -7,8 +7,8 @@ use anyhow::Result;
 
 use super::inventory::InstalledFiles;
 use super::machine::{Machine, split_path};
-use super::remotes::MirrorListRefreshMode;
-use super::{SUPPORTED_TOOLS, Tool, units};
+use super::tool::{MirrorListRefreshMode, Tool};
+use super::{SUPPORTED_TOOLS, units};
 
 /// The maximum number of times that a refresh is repeated because settings keep changing.
 const REFRESH_REPETITIONS_MAX: u32 = 10;

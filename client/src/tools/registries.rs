@@ -3,10 +3,10 @@
 
 use anyhow::{Result, ensure};
 
-use super::PROXY_ADDRESS;
 use super::exclusions::EXCLUDED_REASON;
 use super::machine::{Machine, split_path};
-use super::plan::ToolSetupPlan;
+use super::tool::ToolSetupPlan;
+use crate::PROXY_ADDRESS;
 
 pub(super) const DOCKER_HUB: &str = "docker.io";
 

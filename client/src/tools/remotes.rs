@@ -12,13 +12,14 @@ use imirror_common::url::Url;
 use super::environment::check_login_proxy_variables;
 use super::exclusions::EXCLUDED_REASON;
 use super::formats::ini::{Line, LineKind, parse_ini};
-use super::machine::{FileOrSymlink, Machine};
-use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan, file_with_imirror_header, local_proxy_path_for_url};
-use super::{PROXY_ADDRESS, Tool};
-
-/// A mirror list is stored on the same volume as the file that refers to it, because a system rollback reverts /etc but
-/// keeps /var.
-pub(super) const MIRROR_LIST_DIRECTORIES: [&str; 2] = [FLATPAK.mirror_list_directory, OSTREE.mirror_list_directory];
+use super::machine::{
+    FLATPAK_LIST_DIRECTORY, FileOrSymlink, MIRROR_LIST_DIRECTORIES, Machine, OSTREE_LIST_DIRECTORY,
+    file_with_imirror_header,
+};
+use super::tool::{
+    MirrorListRefreshMode, OwnedFiles, ThirdPartyFileEdit, Tool, ToolSetupPlan, local_proxy_path_for_url,
+};
+use crate::PROXY_ADDRESS;
 
 const CONTENT_URL_KEY: &str = "contenturl";
 const SAVED_CONTENT_URL_KEY: &str = "x-imirror-contenturl";
@@ -35,25 +36,16 @@ const UNSUPPORTED_REMOTE_KEYS: [&str; 6] =
 pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
     name: "flatpak",
     config_glob: "/var/lib/flatpak/repo/config",
-    mirror_list_directory: "/var/lib/flatpak/imirror",
+    mirror_list_directory: FLATPAK_LIST_DIRECTORY,
     watched: &["/var/lib/flatpak/repo/config"],
 };
 
 pub(super) const OSTREE: OstreeBasedTool = OstreeBasedTool {
     name: "ostree",
     config_glob: "/etc/ostree/remotes.d/*.conf",
-    mirror_list_directory: "/etc/ostree/imirror",
+    mirror_list_directory: OSTREE_LIST_DIRECTORY,
     watched: &["/etc/ostree/remotes.d"],
 };
-
-/// Whether to download the mirror list of a Flatpak or OSTree remote again, or to reuse the servers that were saved
-/// from it earlier. The setup reuses them, because upstream may return other mirrors each time, and a second setup must
-/// change nothing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MirrorListRefreshMode {
-    Reuse,
-    Download,
-}
 
 pub(super) struct OstreeBasedTool {
     name: &'static str,

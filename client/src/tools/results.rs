@@ -13,11 +13,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
+use super::SUPPORTED_TOOLS;
 use super::changes::FileChangeSet;
 use super::journal::{delete_journal, restore_from_journal};
 use super::report::{ReportLineKind as Kind, SetupReport};
 use super::setup::SetupRun;
-use super::{DEFAULT_GROUP, SUPPORTED_TOOLS};
+use super::tool::DEFAULT_GROUP;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {

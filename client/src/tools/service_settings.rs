@@ -9,8 +9,7 @@ use super::formats::ini::parse_ini;
 use super::formats::shell::{
     Variables, expand_variables, join_continued_lines, parse_environment_file, split_assignment, split_words,
 };
-use super::machine::{Machine, split_path};
-use super::units::PROXY_DEPENDENT_SETTINGS_LINK;
+use super::machine::{Machine, PROXY_DEPENDENT_SETTINGS_LINK, split_path};
 
 /// The directories in which systemd looks for units, in order of precedence.
 const UNIT_DIRECTORIES: [&str; 5] = [

@@ -7,10 +7,10 @@ use super::changes::{FileChangeSet, ToolWithPlan};
 use super::inventory::InstalledFiles;
 use super::journal::{restore_from_journal, write_rollback_journal};
 use super::machine::Machine;
-use super::plan::ToolSetupPlan;
 use super::report::{BypassReason, NO_SYSTEMD_REASON, ReportLineKind, SetupReport, UNINSTALLED_REASON};
+use super::tool::{ALL_GROUP, DEFAULT_GROUP, Tool, ToolSetupPlan};
 use super::verify::ProxyUnderTest;
-use super::{ALL_GROUP, DEFAULT_GROUP, SUPPORTED_TOOLS, Tool, units};
+use super::{SUPPORTED_TOOLS, units};
 
 /// One run of `imirror client setup`, `undo` or `status`.
 pub(super) struct SetupRun<'a> {

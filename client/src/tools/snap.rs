@@ -11,12 +11,11 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::exclusions::EXCLUDED_REASON;
-use super::machine::Machine;
-use super::plan::{OwnedFiles, ToolSetupPlan};
-use super::remotes::MirrorListRefreshMode;
+use super::machine::{Machine, PROXY_DEPENDENT_SETTINGS_LINK};
 use super::service_settings::ServiceFlagsAndEnvironment;
-use super::units::{self, PROXY_DEPENDENT_SETTINGS_LINK, SETTINGS_SYMLINK_SERVICE};
-use super::{PROXY_ADDRESS, Tool};
+use super::tool::{MirrorListRefreshMode, OwnedFiles, Tool, ToolSetupPlan};
+use super::units::{self, SETTINGS_SYMLINK_SERVICE};
+use crate::PROXY_ADDRESS;
 
 const STORE_HOST: &str = "api.snapcraft.io";
 const SERVICE: &str = "snapd.service";

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::PROXY_ADDRESS;
 use super::machine::Machine;
+use crate::PROXY_ADDRESS;
 
 /// The files that record where each deployment of an image-based system comes from, for OSTree and for composefs.
 const DEPLOYMENT_ORIGIN_GLOBS: [&str; 2] = ["/ostree/deploy/*/deploy/*.origin", "/sysroot/state/deploy/*/*.origin"];

@@ -7,7 +7,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 
 use anyhow::Result;
 
-use super::Tool;
 use super::changes::FileChangeSet;
 use super::machine::Machine;
 use super::podman::{self, Podman};
@@ -15,6 +14,7 @@ use super::remotes::enabled_remote_names;
 use super::report::{ReportLineKind, SetupReport};
 use super::snap::Snap;
 use super::system_images::system_images;
+use super::tool::Tool;
 
 /// The maximum number of bytes that are read from a user's Flatpak configuration.
 const USER_CONFIG_BYTES_MAX: u64 = 16 * 1024;

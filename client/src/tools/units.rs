@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use super::journal::FileChange;
-use super::machine::{FileOrSymlink, Machine, split_path};
-use super::plan::{OwnedFiles, file_with_imirror_header};
-use super::{PROXY_ADDRESS, Tool, environment};
-use crate::INSTALLED_BINARY_PATH;
+use super::environment;
+use super::machine::{
+    FileChange, FileOrSymlink, Machine, PROXY_DEPENDENT_SETTINGS_DIRECTORY, PROXY_DEPENDENT_SETTINGS_LINK,
+    file_with_imirror_header, split_path,
+};
+use super::tool::{OwnedFiles, Tool};
+use crate::{INSTALLED_BINARY_PATH, PROXY_ADDRESS};
 
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const PROXY_SOCKET: &str = "imirror-proxy.socket";
@@ -17,13 +19,6 @@ pub(super) const SETTINGS_SYMLINK_SERVICE: &str = "imirror-settings.service";
 const CONFIG_REFRESH_SERVICE: &str = "imirror-refresh.service";
 const CONFIG_REFRESH_PATH_UNIT: &str = "imirror-refresh.path";
 const CONFIG_REFRESH_TIMER: &str = "imirror-refresh.timer";
-
-/// The directory for the settings of tools that cannot fall back to upstream, and so fail without the local proxy.
-pub(super) const PROXY_DEPENDENT_SETTINGS_DIRECTORY: &str = "/usr/local/lib/imirror/settings";
-
-/// A link to [`PROXY_DEPENDENT_SETTINGS_DIRECTORY`] that exists only while systemd listens on the local proxy's port.
-/// pip, uv and others read their imirror settings through this link, so they use upstream directly when it is missing.
-pub(super) const PROXY_DEPENDENT_SETTINGS_LINK: &str = "/run/imirror-settings";
 
 const LOGIN_PROFILE: &str = "/etc/profile.d/imirror.sh";
 

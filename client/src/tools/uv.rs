@@ -7,8 +7,8 @@ use anyhow::{Result, ensure};
 use super::environment::{check_login_does_not_set, check_login_proxy_variables};
 use super::machine::Machine;
 use super::pip::PypiHosts;
-use super::plan::{ToolSetupPlan, local_proxy_path_for_url};
-use super::{PROXY_ADDRESS, Tool};
+use super::tool::{Tool, ToolSetupPlan, local_proxy_path_for_url};
+use crate::PROXY_ADDRESS;
 
 const ETC_UV_TOML_PATH: &str = "/etc/uv/uv.toml";
 

@@ -6,9 +6,10 @@ use anyhow::{Context, Result, ensure};
 use super::exclusions::EXCLUDED_REASON;
 use super::host::RunningProxy;
 use super::machine::Machine;
-use super::plan::{TestRequest, ToolSetupPlan};
 use super::report::{BypassReason, ReportLineKind, SetupReport};
-use super::{PROXY_ADDRESS, Tool, units};
+use super::tool::{TestRequest, Tool, ToolSetupPlan};
+use super::units;
+use crate::PROXY_ADDRESS;
 use crate::hosts_file::{HOSTS_FILE_PATH, addresses_in_hosts_file};
 
 pub(super) struct ProxyUnderTest<'a> {

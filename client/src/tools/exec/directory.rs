@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use imirror_common::hashing::sha256_hex;
 use rustix::fs::{Access, access};
 
-use super::Environment;
+use super::environment::Environment;
 use crate::tools::host::RealHost;
 use crate::tools::machine::Machine;
 

@@ -7,12 +7,12 @@
 
 mod addresses;
 mod directory;
+mod environment;
 mod site;
 mod user_proxy;
 mod variables;
 mod wrappers;
 
-use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -21,6 +21,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result, anyhow, bail};
 use imirror_common::site_key::SiteKey;
 
+use self::environment::Environment;
 use self::site::SiteSettings;
 pub(crate) use self::user_proxy::UserProxyArguments;
 use super::host::RealHost;
@@ -46,27 +47,6 @@ pub(crate) struct ExecArguments {
     /// The command to run, with its arguments
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
-}
-
-/// The environment variables of the command, by name.
-struct Environment(BTreeMap<OsString, OsString>);
-
-impl Environment {
-    /// Returns the value of a variable, unless it is unset or empty.
-    fn get(&self, name: &str) -> Option<&OsStr> {
-        self.0.get(OsStr::new(name)).map(OsString::as_os_str).filter(|value| !value.is_empty())
-    }
-
-    fn set(&mut self, name: &str, value: impl Into<OsString>) {
-        self.0.insert(name.into(), value.into());
-    }
-
-    /// Puts `directory` first in the list `name`, which is `default` if the variable is unset.
-    fn prepend_directory(&mut self, name: &str, directory: &str, default: &str) {
-        let mut value = OsString::from(format!("{directory}:"));
-        value.push(self.get(name).unwrap_or(default.as_ref()));
-        self.set(name, value);
-    }
 }
 
 impl ExecArguments {

@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Error, Result, bail, ensure};
 
-use super::Environment;
 use super::directory::{subdirectory_for, write_file};
+use super::environment::Environment;
 use crate::tools::machine::Machine;
 use crate::tools::pip::{PypiHosts, check_config_sets_no_index, is_index_option};
 use crate::tools::uv;

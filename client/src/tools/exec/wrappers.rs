@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use rustix::fs::{Access, access};
 
-use super::Environment;
 use super::directory::{subdirectory_for, write_file};
+use super::environment::Environment;
 use crate::scripts::EXEC_WRAPPER_SCRIPT;
 use crate::tools::conda::{PLUGIN_FILES, PUBLIC_CHANNELS, channel_settings};
 

@@ -284,7 +284,7 @@ fn file_from_a_release_without_checksums_is_still_updated() {
     machine.set_up(CONTAINERS_AND_FLATPAK);
     let current = machine.read(PODMAN_DROP_IN_PATH);
     let body = current.split_once('\n').unwrap().1;
-    machine.write(PODMAN_DROP_IN_PATH, &format!("{}\n{body}", super::super::WRITTEN_BY_IMIRROR_COMMENT));
+    machine.write(PODMAN_DROP_IN_PATH, &format!("{}\n{body}", super::super::machine::WRITTEN_BY_IMIRROR_COMMENT));
     machine.refresh();
     assert_eq!(machine.read(PODMAN_DROP_IN_PATH), current);
 }

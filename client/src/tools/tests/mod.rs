@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail};
 use tempfile::TempDir;
 
+use super::SUPPORTED_TOOLS;
 use super::host::{Host, HttpResponse, RunningProxy};
 use super::inventory::{FILE_LIST_PATH, InstalledFiles};
 use super::journal::ROLLBACK_JOURNAL_PATH;
@@ -29,7 +30,7 @@ use super::machine::Machine;
 use super::refresh::regenerate_files_of_all_tools;
 use super::report::{ReportLineKind, SetupReport};
 use super::setup::SetupRun;
-use super::{PROXY_ADDRESS, SUPPORTED_TOOLS};
+use crate::PROXY_ADDRESS;
 
 const PIP_INDEX_SOURCE_FILE: (&str, &str) = (
     "/usr/lib/python3/dist-packages/pip/_internal/models/index.py",

@@ -6,7 +6,8 @@ use std::process::Command;
 use imirror_common::hashing::sha256_hex;
 use imirror_common::privacy::{is_private_mirror_list_url, is_private_url};
 
-use super::super::{Exclusions, WRITTEN_BY_IMIRROR_COMMENT};
+use super::super::Exclusions;
+use super::super::machine::WRITTEN_BY_IMIRROR_COMMENT;
 use super::*;
 use crate::scripts::{INSTALLABLE_SCRIPTS, setup_script};
 

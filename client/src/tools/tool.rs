@@ -1,18 +1,132 @@
-//! The plan for one tool: the files that the setup writes and edits, and the requests that test the result.
+//! The interface of a tool, and its plan: the files that the setup writes and edits, and the requests that test them.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use anyhow::Result;
 use imirror_common::digest::Algorithm;
-use imirror_common::hashing::sha256_hex;
 use imirror_common::registry::host_serving_registry;
 
-use super::WRITTEN_BY_IMIRROR_COMMENT;
-use super::machine::{FileOrSymlink, is_reserved_for_imirror};
-use super::units::{PROXY_DEPENDENT_SETTINGS_DIRECTORY, PROXY_DEPENDENT_SETTINGS_LINK};
+use super::machine::{
+    FileOrSymlink, Machine, PROXY_DEPENDENT_SETTINGS_DIRECTORY, PROXY_DEPENDENT_SETTINGS_LINK, file_with_checksum,
+    file_with_imirror_header, is_reserved_for_imirror,
+};
 
-/// The text that precedes the checksum in a file's first line. `is_ours` in the setup script reads the checksum too.
-const CHECKSUM_LABEL: &str = " sha256=";
+/// The groups of tools that `--family` accepts.
+pub(super) const ALL_GROUP: &str = "all";
+pub(super) const DEFAULT_GROUP: &str = "default";
+pub(super) const CONTAINER_GROUP: &str = "containers";
+
+/// A program that can download through the local proxy.
+pub(super) trait Tool {
+    /// The tool's name in messages and for `--family`.
+    fn name(&self) -> &'static str;
+
+    /// The group for `--family` that includes the tool.
+    fn group(&self) -> Option<&'static str> {
+        self.opt_in_drawback().is_none().then_some(DEFAULT_GROUP)
+    }
+
+    /// Returns whether `--family` with this value selects the tool.
+    fn is_selected_by(&self, family: &str) -> bool {
+        family == ALL_GROUP || family == self.name() || Some(family) == self.group()
+    }
+
+    fn is_installed(&self, machine: &Machine) -> bool;
+
+    /// Returns the drawbacks of using the cache with this tool, which the setup prints when it adds the tool. A tool
+    /// that has any is set up only if `--family` names it.
+    fn opt_in_drawback(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// For a tool that is set up only on request, returns whether the setup lists it among the tools that it has
+    /// found and that `--family` can add.
+    fn should_suggest_opt_in(&self, machine: &Machine) -> bool {
+        self.is_installed(machine)
+    }
+
+    /// Decides which files to write and edit, based on the tool's current settings. This method runs no commands, and
+    /// returns the same plan whether or not an earlier plan has been applied.
+    ///
+    /// # Errors
+    /// Fails if the tool cannot safely use the local proxy. The error gives the reason, and any earlier setup of the
+    /// tool is then removed.
+    fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan>;
+
+    /// Returns `SUBJECT: REASON` for a use of the tool that its setup does not cover. This may run the tool.
+    fn uncached_use(&self, _machine: &Machine) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns the file of the plan that would break the tool without the other files. It is written last and deleted
+    /// first.
+    fn dependent_file(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns the edits that remove imirror's settings from the tool's own configuration files, such as Docker's
+    /// daemon.json.
+    fn revert(&self, _machine: &Machine) -> Result<Vec<ThirdPartyFileEdit>> {
+        Ok(Vec::new())
+    }
+
+    /// Runs the tool to check that it accepts its configuration after the setup has changed it.
+    fn validate(&self, _machine: &Machine) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns a message to print after the setup has changed one of the tool's own configuration files, such as a
+    /// reminder to restart the tool.
+    fn note_after_edit(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns the tool's configuration files and directories from which imirror's files are derived. When one of them
+    /// changes, systemd runs `imirror client refresh` to regenerate imirror's files.
+    fn watched_paths(&self) -> &'static [&'static str] {
+        &[]
+    }
+
+    /// Returns the content that imirror's files for this tool should have now, for `imirror client refresh`. An
+    /// installed file that is missing from the result is deleted, so that it cannot override a policy that the
+    /// administrator added after the setup.
+    fn regenerated_files(&self, machine: &Machine, _refresh_mode: MirrorListRefreshMode) -> Result<OwnedFiles> {
+        Ok(self.plan(machine).map(|plan| plan.files).unwrap_or_default())
+    }
+
+    /// For a daemon that cannot fall back to upstream, waits a few seconds for its current work to end.
+    ///
+    /// # Errors
+    /// Fails if the daemon stays busy. Its setup must then not be removed.
+    fn wait_until_idle(&self, _machine: &Machine) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns whether the tool's daemon is running with outdated imirror settings, which [`Self::restart`] replaces.
+    fn needs_restart(&self, _machine: &Machine) -> bool {
+        false
+    }
+
+    /// Restarts the tool's daemon. Fails instead of interrupting its work.
+    fn restart(&self, _machine: &Machine) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns an additional address on which the local proxy must listen, if this tool cannot share the main port.
+    fn extra_listen_address(&self) -> Option<&'static str> {
+        None
+    }
+}
+
+/// Whether to download the mirror list of a Flatpak or OSTree remote again, or to reuse the servers that were saved
+/// from it earlier. The setup reuses them, because upstream may return other mirrors each time, and a second setup must
+/// change nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MirrorListRefreshMode {
+    Reuse,
+    Download,
+}
 
 /// Files that imirror creates and owns, by path.
 pub(super) type OwnedFiles = BTreeMap<String, FileOrSymlink>;
@@ -125,29 +239,6 @@ impl ToolSetupPlan {
     pub(super) fn record_uncached_source(&mut self, subject: impl Display, reason: impl Display) {
         self.skipped.push(format!("{subject}: {reason:#}"));
     }
-}
-
-/// Returns `text` as a file that starts with the "Written by imirror" comment, by which later runs recognise imirror's
-/// files.
-pub(super) fn file_with_imirror_header(text: &str) -> FileOrSymlink {
-    FileOrSymlink::file(format!("{WRITTEN_BY_IMIRROR_COMMENT} Do not edit: imirror overwrites this file.\n{text}"))
-}
-
-/// Returns `text` as a file whose "Written by imirror" comment has a checksum, by which later runs detect edits.
-fn file_with_checksum(text: &str) -> FileOrSymlink {
-    FileOrSymlink::file(format!(
-        "{WRITTEN_BY_IMIRROR_COMMENT} If you edit this file, imirror no longer updates or deletes it.\
-         {CHECKSUM_LABEL}{}\n{text}",
-        sha256_hex(text)
-    ))
-}
-
-/// Returns whether `text` starts with the "Written by imirror" comment and matches the checksum in that comment. Some
-/// files have no checksum, such as systemd units.
-pub(super) fn is_unedited_imirror_text(text: &str) -> bool {
-    let (header, body) = text.split_once('\n').unwrap_or((text, ""));
-    header.starts_with("# Written by imirror")
-        && header.split_once(CHECKSUM_LABEL).is_none_or(|(_, checksum)| checksum == sha256_hex(body))
 }
 
 /// Returns the path, `/HTTPS///HOST/PATH`, under which the local proxy serves an `https://` URL.
