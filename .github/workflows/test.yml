@@ -23,6 +23,8 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    env:
+      CARGO_INCREMENTAL: 0
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -30,5 +32,4 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy
       # The wrapper runs clippy and rustdoc.
       - run: tests/run --config "build.rustc-workspace-wrapper='.ci/rustc-wrapper'"
-        env:
-          CARGO_INCREMENTAL: 0
+      - run: .github/lint-client-scripts --config "build.rustc-workspace-wrapper='.ci/rustc-wrapper'"

@@ -14,12 +14,12 @@ def run_file(path: str, namespace: 'dict[str, object]') -> None:
     with open(path, 'rb') as file:
         code = compile(file.read(), path, 'exec')
     namespace['__file__'] = path
-    exec(code, namespace)
+    exec(code, namespace)  # noqa: S102
 
 
 def load_plugin() -> None:
     """Defines the plugin's class. Only the modules that dnf imports itself may leave compiled files in the image."""
-    import dnf.cli.main
+    import dnf.cli.main  # noqa: F401
     setting, sys.dont_write_bytecode = sys.dont_write_bytecode, True
     try:
         module = sys.modules['imirror'] = type(sys)('imirror')
@@ -31,7 +31,7 @@ def load_plugin() -> None:
 del sys.argv[0]
 try:
     load_plugin()
-except Exception:
+except Exception:  # noqa: BLE001, S110
     # dnf works without the plugin, and reports its own errors.
     pass
 if sys.path[0] == os.path.dirname(__file__):

@@ -565,8 +565,9 @@ fn shell_functions_document_their_variables() {
 }
 
 /// The hooks and wrappers are linted as the setup installs them, after their source files have been joined.
+/// `.github/lint-client-scripts` runs this test by its name, and `.ci/lint` checks the Python files.
 #[test]
-#[ignore = "needs mypy, perlcritic, ruff and shellcheck"]
+#[ignore = "needs perlcritic and shellcheck"]
 fn installed_programs_pass_their_linters() {
     let directory = tempfile::tempdir().unwrap();
     let prefix = COMMON_SHELL_PREFIX_NAMES.map(installable_script_text).concat();
@@ -577,7 +578,7 @@ fn installed_programs_pass_their_linters() {
     {
         let (language, text) = match name.rsplit('.').next() {
             Some("pl") => ("perl", text.to_owned()),
-            Some("py") => ("python", text.to_owned()),
+            Some("py") => continue,
             _ if text.starts_with("#!") => ("sh", text.to_owned()),
             _ => ("sh", format!("#!/bin/sh\n{prefix}{text}")),
         };
@@ -585,9 +586,7 @@ fn installed_programs_pass_their_linters() {
         fs::write(&path, text).unwrap();
         files.entry(language).or_default().push(path);
     }
-    let python = "ruff check --quiet --isolated --select E4,E7,E9,F --ignore F401 \"$@\" &&
-        mypy --no-error-summary --ignore-missing-imports --disallow-untyped-defs --cache-dir=/dev/null \"$@\"";
-    let linters = [("sh", "shellcheck -e SC2034 \"$@\""), ("perl", "perlcritic --quiet \"$@\""), ("python", python)];
+    let linters = [("sh", "shellcheck -e SC2034 \"$@\""), ("perl", "perlcritic --quiet \"$@\"")];
     for (language, command) in linters {
         let result = Command::new("sh").args(["-c", command, "sh"]).args(&files[language]).output().unwrap();
         let output = [result.stdout, result.stderr].concat();
