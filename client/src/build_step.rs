@@ -3,6 +3,9 @@
 //!
 //! The step must produce the image that it would produce without the hooks. Its command therefore keeps its `PATH`, and
 //! no program runs in between. apt finds its hook through a variable, and dnf and apk get shell functions.
+//!
+//! Some traces remain. apt warns and bypasses the cache if `APT_CONFIG` reaches a chroot or the image. Without
+//! `--no-cache`, a layer includes apk's unchanged indexes. dnf's logs and history can name the relay.
 
 use std::fs::File;
 use std::io::{BufReader, Read, Write};

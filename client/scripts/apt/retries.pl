@@ -72,7 +72,8 @@ sub record_download {
 }
 
 # Counts a failure, and returns the seconds until its retry, or undef if there is none. A request that waits occupies a
-# place in apt's pipeline, so all requests share the delays that begin with the host's first failure.
+# place in apt's pipeline, so all requests share the delays that begin with the host's first failure. They ignore
+# `Retry-After`.
 sub seconds_until_retry {
   my ($uri, $error) = @_;
   return if !is_transient($error);

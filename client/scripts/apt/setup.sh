@@ -4,7 +4,7 @@
 
 FAMILIES="$FAMILIES apt"
 apt_place=/etc/apt/apt.conf.d
-# The URL schemes for which apt runs imirror's transport.
+# The URL schemes for which apt runs imirror's transport. Other mirror lists, such as `mirror+ftp`, get no old copy.
 APT_SCHEMES='http https mirror mirror+file mirror+http mirror+https'
 
 # Stages imirror's apt transport, its launcher scripts and the apt settings that select it.

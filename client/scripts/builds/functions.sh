@@ -2,7 +2,8 @@
 # Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.
 # The shell of a build step reads this file, which defines a function for apk and for each variant of dnf. None of them
 # reads a variable that could activate a hook, and a wrapper in PATH is what a step would link to, delete or save. The
-# builtins that look up a command get functions too, which hide all the others.
+# builtins that look up a command get functions too, which hide all the others. They also hide a step's own function
+# with such a name, and an inherited ERR trap can run more than once.
 
 # Defines a function for each NAME, unless bash has inherited one from the step. The function adds nothing to the output
 # of `set -x`, and `set -a` does not export it, because it would fail in a script that has not read this file.

@@ -175,7 +175,7 @@ check_docker_runtime() {
 }
 
 # Succeeds unless SELinux is enforcing, and its policy forbids a container to run FILE. This queries the kernel, because
-# the machine may have no image with which to try.
+# the machine may have no image with which to try. Debian's policy needs the label `container_ro_file_t`.
 # Uses no variables.
 selinux_lets_containers_run() ( # FILE
   cd /sys/fs/selinux && [ "$(cat enforce)" = 1 ] || exit 0

@@ -1,6 +1,7 @@
 
 # --- libdnf5's `actions` plugin runs this script after reading the repositories. The script sends JSON requests on
 # standard output and reads the responses from standard input. The argument is the stage for `dnf-repositories`.
+# If PackageKit starts without a network, it bypasses the cache until it refreshes or restarts.
 
 set -f
 exec 3<&0 4>&2

@@ -1,5 +1,6 @@
 
 # --- The microdnf wrapper. It runs microdnf with temporary copies of the .repo files that point to a node.
+# Unlike dnf, microdnf does not refresh at its next run after an old copy.
 
 case " $*" in
   *' --setopt=reposdir='* | *' --installroot'* | *' --config'* | *' --releasever'* | *gpgcheck=*) ;;

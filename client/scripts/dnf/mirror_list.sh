@@ -67,7 +67,8 @@ map_list_within() { # CONNECT_SECONDS SECONDS
   [ -z "$metalink" ] || list_key=metalink
   [ -n "$upstream_urls" ] || return
   list_entry=''
-  # A service can request another release with the same settings, so it needs the URL of the list too.
+  # A service can request another release with the same settings, so it needs the URL of the list too. The node then
+  # chooses the mirror without a checksum, so one that lags can delay updates.
   [ "$list_key$is_service" = mirrorlist ] || use_list_entry || return
   [ -n "$list_text" ] || { use_only_node; return; }
   [ -n "$list_entry" ] || split_lines "$upstream_urls" translate_mirrors || return

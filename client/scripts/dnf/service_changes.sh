@@ -1,6 +1,6 @@
 
 # --- PackageKit rewrites a copied .repo file when a user enables or disables a repository. Only the changed keys are
-# written back to the original.
+# written back to the original. PackageKit therefore cannot remove a repository.
 
 # Applies the changes that PackageKit has made in the copied .repo files to the original files.
 # Reads $work.

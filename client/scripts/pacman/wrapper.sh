@@ -2,7 +2,7 @@
 # --- The pacman wrapper reads the effective configuration, including mirror lists, from `pacman-conf`. It replaces
 # each repository's servers with the list from shared/mirrors.sh. pacman tries the next server when one fails, and skips
 # a server that keeps failing. `CacheServer` is unsuitable: pacman never skips a cache server, and would wait for a node
-# that is down on every package.
+# that is down on every package. `ParallelDownloads` is not raised, because it also applies to the mirrors.
 
 # Parses pacman's arguments. $flags holds the operation as short options; the letter `p` marks any command that the
 # wrapper must pass to pacman unchanged, such as one whose configuration file is missing or is a pipe.
@@ -175,7 +175,8 @@ add_servers() {
   servers=''
 }
 
-# Finds the time of this machine's own database, which pacman takes from the mirror's `Last-Modified`.
+# Finds the time of this machine's own database, which pacman takes from the mirror's `Last-Modified`. An `XferCommand`
+# must preserve that time, as `curl -R` does.
 # Reads $flags, $has_targets, $database_directory, $original_settings, $section. Sets $kept_since.
 limit_old_copies() {
   case $flags in *y*) ;; *) return 0 ;; esac

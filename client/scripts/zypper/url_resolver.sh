@@ -4,6 +4,7 @@
 # node's entries after it. With `mirror=NUMBER`, it returns one of openSUSE's mirrors. Results are cached in the
 # directory of the current run. Only the name of that directory is taken from `ZYPP_CONF`, because the full path
 # resolves only in libzypp's process. PackageKit sets no variables and uses a fixed directory.
+# A repository without repomd.xml under its base URL, as with `path=` or `type=yast2`, bypasses the cache.
 
 # A path that cannot be a repository, which libzypp skips at once.
 MISSING_MIRROR=dir:/dev/null

@@ -137,7 +137,8 @@ fn check_uses_public_store_directly(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Returns the ID of a change, such as a refresh, that snapd is working on.
+/// Returns the ID of a change, such as a refresh, that snapd is working on. A change that only waits, for example for a
+/// reboot, counts too, unless snapd is stopped.
 fn unfinished_change(machine: &Machine) -> Result<Option<u64>> {
     if units::main_process_directory(machine, SERVICE).is_none() {
         return Ok(None);

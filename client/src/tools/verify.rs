@@ -1,5 +1,5 @@
 //! Tests a tool after its settings have changed: the tool checks its own configuration, and a test request is sent
-//! through the local proxy.
+//! through the local proxy. That request tests the route and the node's permissions, and downloads no package.
 
 use anyhow::{Context, Result, ensure};
 

@@ -1,6 +1,13 @@
 //! The local proxy's request handlers, one adapter for each package ecosystem. An adapter determines the digest and URL
 //! of the requested file, and sends requests that it cannot verify to the origin server. To add an ecosystem, add its
 //! file and a line in `ADAPTERS`.
+//!
+//! These tools have no adapter on purpose:
+//!
+//! * npm and Cargo cannot fall back to upstream. npm sends no tokens to 127.0.0.1, and Cargo compiles that address into
+//!   its paths.
+//! * pnpm, mamba and micromamba would write 127.0.0.1 into lock files or exported lists.
+//! * Yarn 1 ignores a machine-wide registry, and ollama has no mirror setting.
 
 mod checks;
 mod conda;

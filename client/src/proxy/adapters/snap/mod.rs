@@ -2,7 +2,7 @@
 //!
 //! snapd learns the URL, size and digest of each download from the response to `/v2/snaps/refresh`. In that response,
 //! the URLs of public files are replaced with `/snap/STORE-HOST/-/file/SHA3-384/SIZE/PATH`. The path describes the file
-//! completely, because snapd saves it and may request it days later.
+//! completely, because snapd saves it and may request it days later. Nodes ignore `SNAPPY_STORE_NO_CDN`.
 
 mod refresh;
 
