@@ -87,7 +87,7 @@ fn open_socket(
     ids: ConnectionIds,
     packet_filter: &Arc<PacketFilter>,
 ) -> anyhow::Result<Arc<dyn AsyncUdpSocket>> {
-    #[cfg(test)]
+    #[cfg(debug_assertions)]
     if let Some(network) = crate::os::simulation::network() {
         return Ok(network.bind_udp(address));
     }

@@ -172,7 +172,7 @@ impl Identity {
 }
 
 /// Saves a predictable private key in `state_dir`, so that a test's node has the same ID in every run.
-#[cfg(test)]
+#[cfg(debug_assertions)]
 pub(crate) fn save_key_from_seed(state_dir: &Path, seed: [u8; 32]) -> io::Result<()> {
     write_private_file(&state_dir.join(KEY_FILE_NAME), &[&ED25519_PKCS8_PREFIX[..], &seed].concat())
 }

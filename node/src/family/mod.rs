@@ -12,6 +12,8 @@ mod classify;
 mod containers;
 mod deb;
 mod display_name;
+#[cfg(debug_assertions)]
+pub(crate) mod fixtures;
 pub(crate) mod images;
 pub(crate) mod listing;
 mod magic;
@@ -311,4 +313,4 @@ pub enum SignatureLocation {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

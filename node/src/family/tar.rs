@@ -51,35 +51,11 @@ impl<R: Read> Read for LimitedReader<'_, R> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    const BLOCK_BYTES: usize = 512;
-
-    /// Builds one tar entry. `kind` is the type flag in its header.
-    pub(crate) fn build_tar_entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
-        let mut header = vec![0; BLOCK_BYTES];
-        header[..path.len()].copy_from_slice(path.as_bytes());
-        header[100..108].copy_from_slice(b"0000644\0");
-        header[124..136].copy_from_slice(format!("{:011o}\0", content.len()).as_bytes());
-        header[156] = kind;
-        header[257..265].copy_from_slice(b"ustar\x0000");
-        header[148..156].fill(b' ');
-        let sum: u64 = header.iter().map(|b| u64::from(*b)).sum();
-        header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-        let padding = vec![0; content.len().next_multiple_of(BLOCK_BYTES) - content.len()];
-        [&header[..], content, &padding].concat()
-    }
-
-    /// Builds a tar archive from pairs of a path and its content.
-    pub(crate) fn build_tar_archive(files: &[(&str, &str)]) -> Vec<u8> {
-        let mut archive: Vec<u8> =
-            files.iter().flat_map(|(path, text)| build_tar_entry(path, b'0', text.as_bytes())).collect();
-        archive.resize(archive.len() + 2 * BLOCK_BYTES, 0);
-        archive
-    }
+    use crate::family::fixtures::{build_tar_archive, build_tar_entry};
 
     fn read_archive(bytes: &[u8]) -> io::Result<Vec<(String, String)>> {
         let mut found = Vec::new();

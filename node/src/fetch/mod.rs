@@ -40,6 +40,8 @@ mod attempts;
 mod concurrent_versions;
 mod delayed_updates;
 mod download;
+#[cfg(debug_assertions)]
+pub(crate) mod fixtures;
 mod for_peers;
 mod handles;
 mod integrity;
@@ -67,7 +69,7 @@ mod silence;
 mod start;
 mod stored;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod waiters;
 mod zchunk;
 mod zones;

@@ -167,7 +167,7 @@ mod tests {
     use crate::content::Url;
     use crate::family::{ExpectedChecksum, classify_url};
     use crate::fetch::FetchPlanner;
-    use crate::fetch::tests::handles_caching_in;
+    use crate::fetch::fixtures::handles_caching_in;
     use crate::os::clock::Clock;
     use crate::rules::FetchPurpose;
 

@@ -222,7 +222,7 @@ mod tests {
     use super::*;
     use crate::family::ContentClass;
     use crate::fetch::FetchComponents;
-    use crate::fetch::tests::handles_caching_in;
+    use crate::fetch::fixtures::handles_caching_in;
     use crate::os::clock::Clock;
     use crate::store::{CachedResponseHead, NewObjectMetadata, WritePurpose};
 

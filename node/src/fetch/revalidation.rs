@@ -167,7 +167,7 @@ mod tests {
     use super::*;
     use crate::family::classify_url;
     use crate::fetch::FetchComponents;
-    use crate::fetch::tests::handles_caching_in;
+    use crate::fetch::fixtures::handles_caching_in;
     use crate::os::clock::{Clock, Timestamp};
     use crate::rules::FetchPurpose;
 

@@ -1,22 +1,9 @@
-use tempfile::TempDir;
-
-use super::{FetchComponents, NodeHandles};
-use crate::cluster::site::Site;
-use crate::config::{AllowedDestination, CacheSize};
+use super::FetchComponents;
+use super::fixtures::handles_caching_in;
 use crate::content::Url;
 use crate::family::classify_url;
 use crate::os::clock::Clock;
-use crate::store::{Store, StoreOptions};
 use crate::upstream::{ClientId, Parallelism, UnadmittedRequester};
-
-/// Creates the handles of a standalone node that caches in `dir` and may connect to loopback servers.
-pub(crate) fn handles_caching_in(dir: &TempDir, clock: &Clock) -> NodeHandles {
-    let dir = dir.path().to_owned();
-    let size = CacheSize::Bytes(64 << 20);
-    let options = StoreOptions { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
-    let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
-    NodeHandles::for_tests("lab1", Store::open(options).unwrap(), Site::standalone(), clock.clone(), allow).unwrap()
-}
 
 #[tokio::test(start_paused = true)]
 async fn fetch_of_an_uncached_file_waits_until_its_client_leaves() {

@@ -79,7 +79,7 @@ pub struct Clock(ClockSource);
 enum ClockSource {
     System(Arc<MonotonicClockState>),
     Manual(Arc<AtomicU64>),
-    #[cfg(test)]
+    #[cfg(debug_assertions)]
     Virtual(Arc<super::simulation::VirtualClock>),
 }
 
@@ -117,14 +117,14 @@ impl MonotonicClockState {
 }
 
 fn local_time_zone() -> jiff::tz::TimeZone {
-    #[cfg(test)]
+    #[cfg(debug_assertions)]
     if let Some(zone) = TIME_ZONE_OF_TEST.with_borrow(Clone::clone) {
         return zone;
     }
     jiff::tz::TimeZone::system()
 }
 
-#[cfg(test)]
+#[cfg(debug_assertions)]
 thread_local! {
     pub(crate) static TIME_ZONE_OF_TEST: std::cell::RefCell<Option<jiff::tz::TimeZone>> = Default::default();
 }
@@ -143,7 +143,7 @@ fn wall_clock() -> Timestamp {
 impl Clock {
     /// Creates a clock that follows the system time.
     pub fn system() -> Self {
-        #[cfg(test)]
+        #[cfg(debug_assertions)]
         if let Some(clock) = super::simulation::clock() {
             return Self(ClockSource::Virtual(clock));
         }
@@ -160,7 +160,7 @@ impl Clock {
         match &self.0 {
             ClockSource::System(state) => state.now(uptime_millis(), wall_clock),
             ClockSource::Manual(at) => Timestamp(at.load(Ordering::Relaxed)),
-            #[cfg(test)]
+            #[cfg(debug_assertions)]
             ClockSource::Virtual(clock) => clock.now(),
         }
     }
@@ -170,7 +170,7 @@ impl Clock {
         match &self.0 {
             ClockSource::System(_) => wall_clock(),
             ClockSource::Manual(_) => self.now(),
-            #[cfg(test)]
+            #[cfg(debug_assertions)]
             ClockSource::Virtual(clock) => clock.now(),
         }
     }

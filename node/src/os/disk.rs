@@ -45,15 +45,17 @@ pub fn supports_mmap(dir: &Path) -> io::Result<bool> {
     Ok(FileMapping::new(file, 1).is_ok())
 }
 
-#[cfg(test)]
-pub mod tests {
-    use super::*;
+/// Creates a temporary directory next to the test binary. The default temporary directory may be a tmpfs, where
+/// reads never touch a disk.
+#[cfg(debug_assertions)]
+#[allow(clippy::unwrap_used)] // Only tests call this.
+pub fn temp_dir_on_disk() -> tempfile::TempDir {
+    tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
+}
 
-    /// Creates a temporary directory next to the test binary. The default temporary directory may be a tmpfs, where
-    /// reads never touch a disk.
-    pub fn temp_dir_on_disk() -> tempfile::TempDir {
-        tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap()
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
     #[test]
     fn mmap_probe_succeeds_on_a_disk_and_leaves_no_file() {

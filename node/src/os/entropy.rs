@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 
 /// Returns random bytes that are good enough for sampling. Do not use them for secrets.
 pub fn random_bytes() -> [u8; 16] {
-    #[cfg(test)]
+    #[cfg(debug_assertions)]
     if super::simulation::is_active() {
         return super::simulation::repeatable_random_bytes();
     }

@@ -19,7 +19,7 @@ struct LoadSample {
 impl CpuLoad {
     /// Takes a sample and returns the load over the last few seconds, from 0 to 1. Call it about once per second.
     pub fn current(&self) -> f64 {
-        #[cfg(test)]
+        #[cfg(debug_assertions)]
         if super::simulation::is_active() {
             return 0.0;
         }

@@ -255,7 +255,7 @@ impl AsRef<[u8]> for MappedSlice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::disk::tests::temp_dir_on_disk;
+    use crate::os::disk::temp_dir_on_disk;
     use std::io::Write;
 
     #[test]

@@ -17,11 +17,9 @@ pub mod process;
 pub mod rate;
 pub mod routing;
 pub mod sendfile;
-#[cfg(test)]
+#[cfg(debug_assertions)]
 pub(crate) mod simulation;
 pub mod tasks;
 pub mod terminal;
-#[cfg(test)]
-pub(crate) mod test_process;
 pub mod turns;
 pub mod workers;

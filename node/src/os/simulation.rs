@@ -2,6 +2,10 @@
 //!
 //! Blocking jobs become ordinary tasks, so they take no virtual time, and their order does not depend on the machine's
 //! load. A job that waits for another task must therefore run in a `WorkerPool` and use `await`.
+//!
+//! This module and the other fixtures that cross crates depend on `debug_assertions`, because `cfg(test)` applies only
+//! to the crate under test, and a Cargo feature would compile the program twice.
+#![allow(clippy::unwrap_used)] // Only tests call this code.
 
 use std::cell::{Cell, RefCell};
 use std::io;

@@ -98,7 +98,7 @@ where
         IS_SERVING_THREAD.set(was_serving);
         output
     });
-    #[cfg(test)]
+    #[cfg(debug_assertions)]
     if super::simulation::is_active() {
         return spawn(name, async move { work() });
     }

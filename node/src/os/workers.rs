@@ -60,7 +60,7 @@ impl WorkerPool {
     {
         let (sender, output) = oneshot::channel();
         let work = future.map(|output| drop(sender.send(output))).instrument(tracing::debug_span!("task", name));
-        #[cfg(test)]
+        #[cfg(debug_assertions)]
         if super::simulation::is_active() {
             tasks::spawn(name, work);
             return output;

@@ -14,7 +14,7 @@ use super::*;
 use crate::content::Url;
 use crate::family::cache_key_url;
 use crate::fetch::UpdateDelayReason;
-use crate::fetch::tests::handles_caching_in;
+use crate::fetch::fixtures::handles_caching_in;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 use crate::rules::outcome::Outcome;

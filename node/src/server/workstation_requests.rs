@@ -72,7 +72,7 @@ mod tests {
     use super::*;
     use crate::content::Algorithm;
     use crate::family::ContentClass;
-    use crate::fetch::tests::handles_caching_in;
+    use crate::fetch::fixtures::handles_caching_in;
     use crate::os::clock::Clock;
 
     #[tokio::test]

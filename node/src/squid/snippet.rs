@@ -252,7 +252,7 @@ fn cache_peer_access_rules(match_mode: RequestMatchMode) -> [String; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::tests::sample_urls_with_classes;
+    use crate::family::fixtures::sample_urls_with_classes;
 
     const DEFAULT_OPTIONS: SnippetOptions = SnippetOptions {
         kind: NodeRoleInSquid::Carp,

@@ -145,7 +145,7 @@ impl std::fmt::Display for UpstreamLimit {
     }
 }
 
-#[cfg(test)]
+#[cfg(debug_assertions)]
 impl Status {
     /// Returns the status of a small, busy node, for tests of the code that displays a status.
     pub(crate) fn example() -> Self {

@@ -7,6 +7,8 @@ pub mod backend;
 pub mod binary;
 pub mod endpoint;
 pub mod events;
+#[cfg(debug_assertions)]
+pub(crate) mod fixtures;
 pub mod queries;
 pub(crate) mod resolves;
 pub(crate) mod response;

@@ -96,7 +96,7 @@ impl Site {
 
     /// Logs a firewall warning if `address`, which did not respond over UDP, accepts TCP connections.
     async fn warn_if_udp_blocked(&self, address: SocketAddr) {
-        #[cfg(test)]
+        #[cfg(debug_assertions)]
         if crate::os::simulation::is_active() {
             return;
         }

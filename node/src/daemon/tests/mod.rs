@@ -23,6 +23,7 @@ mod mixtures;
 mod network;
 mod node;
 mod play;
+mod process;
 mod repository;
 mod request_head;
 mod scenario;
@@ -36,7 +37,6 @@ use std::{env, panic, thread};
 use regex_lite::Regex;
 
 use super::THREAD_STACK_BYTES;
-use crate::os::test_process;
 use scenario::Scenario;
 use verdict::{Grade, Verdict};
 
@@ -94,9 +94,9 @@ fn seeds() -> impl Iterator<Item = u64> {
 fn check(cells: impl Iterator<Item = Scenario>) {
     let selection = env::var("TEST_CELLS").ok().map(|pattern| Regex::new(&pattern).unwrap());
     let cells = cells.filter(|cell| selection.as_ref().is_none_or(|pattern| pattern.is_match(&cell.name)));
-    let Some(part) = test_process::assigned_part() else {
+    let Some(part) = process::assigned_part() else {
         let parts = 0..cells.count().div_ceil(CELLS_PER_PROCESS);
-        let failed_parts = parts.filter(|part| !test_process::run_part(*part)).count();
+        let failed_parts = parts.filter(|part| !process::run_part(*part)).count();
         assert_eq!(failed_parts, 0, "some cells have failed");
         return;
     };

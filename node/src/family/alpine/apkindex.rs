@@ -125,7 +125,7 @@ fn parse_identity(value: &str) -> Option<Digest> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::tar::tests::{build_tar_archive, build_tar_entry};
+    use crate::family::fixtures::{build_tar_archive, build_tar_entry};
 
     fn parse_packages(index: &str) -> io::Result<Vec<Package>> {
         // In a real `APKINDEX.tar.gz`, the tar archive with the signature has no end-of-archive marker.

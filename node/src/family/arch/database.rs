@@ -71,7 +71,7 @@ fn parse_desc_file(desc: &str) -> io::Result<Option<Package>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::tar::tests::build_tar_archive;
+    use crate::family::fixtures::build_tar_archive;
 
     const SAMPLE_SHA256_HEX: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 

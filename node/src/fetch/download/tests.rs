@@ -6,7 +6,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::content::{Algorithm, Digest, Url};
-use crate::fetch::tests::handles_caching_in;
+use crate::fetch::fixtures::handles_caching_in;
 use crate::fetch::{DownloadStarter, FetchComponents, NodeHandles};
 use crate::os::clock::Clock;
 use crate::os::tasks;

@@ -34,7 +34,7 @@ pub struct TcpSendStats {
 /// Returns the established connections on the local `port`. Returns an empty list if the kernel does not support the
 /// query. Blocks while the kernel walks its whole table of sockets, whose size grows with the machine's memory.
 pub fn tcp_send_stats_on_port(port: u16) -> Vec<TcpSendStats> {
-    #[cfg(test)]
+    #[cfg(debug_assertions)]
     if crate::os::simulation::is_active() {
         return Vec::new();
     }

@@ -6,7 +6,7 @@ use super::parsing::INDEX_PARSE_WAIT_MAX;
 use super::*;
 use crate::content::{Algorithm, Digest};
 use crate::family::classify_url;
-use crate::family::tar::tests::build_tar_archive;
+use crate::family::fixtures::build_tar_archive;
 use crate::os::clock::Timestamp;
 use crate::rules::listed_versions::ListedVersions;
 use futures_util::FutureExt;

@@ -18,7 +18,7 @@ use crate::config::{self, ClientNetwork, FreshnessWindow};
 use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
 use crate::fetch::FetchComponents;
-use crate::fetch::tests::handles_caching_in;
+use crate::fetch::fixtures::handles_caching_in;
 use crate::logins::Logins;
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
@@ -33,7 +33,7 @@ use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use crate::telemetry::metrics::{self, PeerTrafficCounters};
 use crate::telemetry::status::{self, Health};
 use crate::upstream::Requester;
-use crate::web::api::tests::FakeNode;
+use crate::web::fixtures::FakeNode;
 
 /// The sizes of the test objects, one for each way of serving: from memory, memory-mapped without a page cache check,
 /// memory-mapped with that check, at the fast path's size limit, and one byte above that limit.

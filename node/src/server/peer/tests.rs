@@ -22,7 +22,7 @@ use crate::cluster::transfer::{
 };
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::ContentClass;
-use crate::fetch::tests::handles_caching_in;
+use crate::fetch::fixtures::handles_caching_in;
 use crate::fetch::{ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, DownloadStarter};
 use crate::os::clock::Timestamp;
 use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};

@@ -1,5 +1,5 @@
 use super::*;
-use crate::os::disk::tests::temp_dir_on_disk;
+use crate::os::disk::temp_dir_on_disk;
 use crate::os::mapping::FileMapping;
 use crate::store::Store;
 use crate::store::tests::{cache_content, corrupt_cached_byte, open_store_in};

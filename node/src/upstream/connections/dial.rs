@@ -46,7 +46,7 @@ pub(super) async fn dial_stream(addresses: &[SocketAddr]) -> Result<(UpstreamStr
 }
 
 async fn connect_stream(address: SocketAddr) -> io::Result<UpstreamStream> {
-    #[cfg(test)]
+    #[cfg(debug_assertions)]
     if let Some(network) = crate::os::simulation::network() {
         return network.connect(address).await.map(UpstreamStream::plain);
     }

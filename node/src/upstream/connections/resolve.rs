@@ -50,7 +50,7 @@ struct ResolvedHost {
 impl HostResolver {
     /// Creates a resolver that uses the system's name resolution.
     pub(in crate::upstream) fn new(clock: Clock) -> Self {
-        #[cfg(test)]
+        #[cfg(debug_assertions)]
         if let Some(network) = crate::os::simulation::network() {
             return Self::with_lookup_function(Arc::new(move |name| Ok(network.resolve(name))), clock);
         }

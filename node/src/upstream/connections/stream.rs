@@ -78,7 +78,7 @@ impl Transport for PeerStream {
     }
 }
 
-#[cfg(test)]
+#[cfg(debug_assertions)]
 impl Transport for tokio::io::DuplexStream {
     fn socket(&self) -> Option<&TcpStream> {
         None

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::*;
-use crate::family::tar::tests::build_tar_archive;
+use crate::family::fixtures::build_tar_archive;
 use crate::prefetch::baseline::PlannedMetadata;
 
 const MAIN: &str = "http://example.org/debian/dists/s/InRelease";
