@@ -635,7 +635,7 @@ mod tests {
     /// `FAULT_LABELS` would not be exported until its first occurrence.
     #[test]
     fn every_fault_label_is_exported_from_startup() {
-        let source = include_str!("../fault.rs");
+        let source = include_str!("../../base/src/fault.rs");
         let (_, labels) = source.split_once("fn cause_label(").unwrap();
         let (labels, _) = labels.split_once("\n    }\n").unwrap();
         let mut labels: Vec<_> = labels.lines().filter_map(|line| line.split('"').nth(1)).collect();

@@ -340,9 +340,9 @@ mod tests {
             (node.id, node.address) = (id.into(), address.into());
         }
         let printed = |kind| generate_snippet(&status, SnippetOptions { kind, ..DEFAULT_OPTIONS }).unwrap().text;
-        assert_eq!(printed(NodeRoleInSquid::Carp), include_str!("../../../deploy/squid/nodes-as-parents.conf"));
-        assert_eq!(printed(NodeRoleInSquid::Sibling), include_str!("../../../deploy/squid/nodes-as-siblings.conf"));
-        assert_eq!(printed(NodeRoleInSquid::Front), include_str!("../../../deploy/squid/nodes-in-front.conf"));
+        assert_eq!(printed(NodeRoleInSquid::Carp), include_str!("../../../../deploy/squid/nodes-as-parents.conf"));
+        assert_eq!(printed(NodeRoleInSquid::Sibling), include_str!("../../../../deploy/squid/nodes-as-siblings.conf"));
+        assert_eq!(printed(NodeRoleInSquid::Front), include_str!("../../../../deploy/squid/nodes-in-front.conf"));
         let forwarded_for = SnippetOptions {
             client_address: ClientAddressForwarding::ForwardedFor,
             front_port: 8081,

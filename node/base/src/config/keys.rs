@@ -194,7 +194,7 @@ mod tests {
     }
     #[test]
     fn packaged_example_file_is_up_to_date() {
-        let installed = include_str!("../../../deploy/etc/imirror.toml");
+        let installed = include_str!("../../../../deploy/etc/imirror.toml");
         assert_eq!(example_config_file(), installed, "run: imirror config example > deploy/etc/imirror.toml");
     }
 }
