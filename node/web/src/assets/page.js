@@ -98,7 +98,7 @@
   const selectBar = (chart, index) => {
     const bars = chart.querySelectorAll("g");
     selectedBar = Math.max(0, Math.min(index, bars.length - 1));
-    bars.forEach((bar, i) => bar.classList.toggle("selected", i === selectedBar));
+    for (const [i, bar] of bars.entries()) bar.classList.toggle("selected", i === selectedBar);
     chart.querySelector("figcaption").textContent = bars[selectedBar].textContent;
   };
 
