@@ -11,7 +11,7 @@ use imirror_tests::packaging::documented_commands;
 use imirror_tests::repositories::{create_rpm_repository, signed_deb_repository};
 
 const README: &str = include_str!("../../../README.md");
-const CHECKLIST: &str = include_str!("../../../docs/production.md");
+const CHECKLIST: &str = include_str!("../../../docs/install.md");
 const MONITORING: &str = include_str!("../../../docs/monitoring.md");
 
 const MIRROR: &str = "10.77.0.254";

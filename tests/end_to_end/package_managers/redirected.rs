@@ -49,9 +49,9 @@ END";
 /// Node configuration for a repository whose name, `debian`, is also the name of a directory on the intercepted server.
 const REPO_NAME_CLASH_CONFIG: &str = "[repos.debian]\nupstreams = [\"http://192.0.2.80/elsewhere\"]\n";
 
-/// Returns the router rules from `docs/reference/squid.md`.
+/// Returns the router rules from `docs/squid.md`.
 fn documented_router_rules() -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs/reference/squid.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs/squid.md");
     let page = std::fs::read_to_string(page).unwrap();
     let lines = page.lines().skip_while(|line| !line.starts_with("    table inet imirror"));
     let rules: Vec<&str> = lines.take_while(|line| line.starts_with("    ")).collect();

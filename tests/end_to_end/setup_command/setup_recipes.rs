@@ -1,5 +1,5 @@
 //! Runs the setup in the ways that docs/fleet.md describes, with the real binary: from cloud-init, from Kickstart, and
-//! with the setup command that verifies a checksum. Also follows the recipes in docs/builds.md and
+//! with the setup command that verifies a checksum. Also follows the recipes in
 //! docs/build-farms.md.
 
 use std::process::Command;
@@ -98,7 +98,7 @@ fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run()
 #[ignore = "needs root and tests/install-dependencies"]
 fn recipes_for_ci_jobs_chroots_and_installers_use_the_node_and_fall_back() {
     let mut lab = HooksFixture::new("dash");
-    let pages = concat!(include_str!("../../../docs/builds.md"), include_str!("../../../docs/build-farms.md"));
+    let pages = include_str!("../../../docs/build-farms.md");
     let page = lab.node.insert_pin(pages).replace("NODE:3142", &lab.node.address());
     let after = |start: &str| page.lines().find_map(|line| line.trim().strip_prefix(start)).unwrap();
     let job = format!("imirror-setup --undo; curl {}; {APT_DOWNLOAD_SCRIPT}", after("curl "));
