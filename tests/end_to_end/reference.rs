@@ -14,21 +14,25 @@ const UPDATE_PAGES_ENV_VAR: &str = "IMIRROR_UPDATE_REFERENCE";
 /// The limits that the reference documents. Each entry has the table row in the documentation, and the source file and
 /// constant that define the limit.
 const DOCUMENTED_LIMITS: [(&str, &str, &str); 11] = [
-    ("client connections | 8,192", "node/src/server/client.rs", "CONNECTIONS_MAX: usize = 8192;"),
-    ("CONNECT tunnels | 8,192", "node/src/server/client.rs", "TUNNELS_MAX: usize = 8192;"),
-    ("central proxy | 16,384", "node/src/server/front/mod.rs", "CONNECTIONS_MAX: usize = 16 * 1024;"),
-    ("headers in a request | 64", "node/src/server/client.rs", "HEADERS_MAX: usize = 64;"),
-    ("request's headers | 64 KiB", "node/src/server/client.rs", "HEAD_BYTES_MAX: usize = 64 * 1024;"),
+    ("client connections | 8,192", "node/server/src/client.rs", "CONNECTIONS_MAX: usize = 8192;"),
+    ("CONNECT tunnels | 8,192", "node/server/src/client.rs", "TUNNELS_MAX: usize = 8192;"),
+    ("central proxy | 16,384", "node/server/src/front/mod.rs", "CONNECTIONS_MAX: usize = 16 * 1024;"),
+    ("headers in a request | 64", "node/server/src/client.rs", "HEADERS_MAX: usize = 64;"),
+    ("request's headers | 64 KiB", "node/server/src/client.rs", "HEAD_BYTES_MAX: usize = 64 * 1024;"),
     (
         "headers | 60 seconds",
-        "node/src/server/connection_limit.rs",
+        "node/server/src/connection_limit.rs",
         "REQUEST_HEADERS_TIMEOUT: Duration = Duration::from_secs(60)",
     ),
     ("length of a URL | 16 KiB", "protocol/common/src/url.rs", "LEN_MAX: usize = 16 * 1024;"),
-    ("response | 600 seconds", "node/src/server/client.rs", "WRITE_TIMEOUT: Duration = Duration::from_secs(600)"),
-    ("upstream connection | 32", "node/src/upstream/limits/limiter/lane.rs", "LANE_REQUESTS_MAX: usize = 32;"),
-    ("is tracked | 4,096", "node/src/repository/generations/state.rs", "TRACKED_REPOSITORIES_MAX: usize = 4096;"),
-    ("`access.log` | 256 MiB", "node/src/telemetry/access_log.rs", "LOG_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;"),
+    ("response | 600 seconds", "node/server/src/client.rs", "WRITE_TIMEOUT: Duration = Duration::from_secs(600)"),
+    ("upstream connection | 32", "node/upstream/src/limits/limiter/lane.rs", "LANE_REQUESTS_MAX: usize = 32;"),
+    (
+        "is tracked | 4,096",
+        "node/content/src/repository/generations/state.rs",
+        "TRACKED_REPOSITORIES_MAX: usize = 4096;",
+    ),
+    ("`access.log` | 256 MiB", "node/telemetry/src/access_log.rs", "LOG_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;"),
 ];
 
 fn read_reference_page(name: &str) -> String {
@@ -206,7 +210,7 @@ fn api_page_lists_exactly_the_paths_in_the_source() {
         format!("{directory}{name}")
     };
     let mut in_source = BTreeSet::new();
-    for (path, text) in ["node/src/web", "node/src/server", "node/src/proxy", "node/src/rules/access"]
+    for (path, text) in ["node/web/src", "node/server/src", "node/proxy/src", "node/content/src/rules/access"]
         .into_iter()
         .flat_map(rust_sources)
     {
@@ -224,7 +228,7 @@ fn documented_limits_and_state_files_match_the_source() {
         assert!(page.contains(&format!("{row} |")), "the page has no row with {row}");
         assert!(read_source(file).contains(constant), "{file} no longer has {constant}; update the page");
     }
-    let sources = rust_sources("node/src");
+    let sources = rust_sources("node");
     let table = page.split("\n\n").find(|table| table.starts_with("| file in the state directory")).unwrap();
     for name in backticked_words(table) {
         assert!(sources.values().any(|text| text.contains(&format!("\"{name}\""))), "the node has no file {name}");

@@ -1,14 +1,14 @@
-//! Source checks that the compiler does not make: module layering, names in the documents, and forbidden words.
+//! Source checks that the compiler does not make: the shape of the tests, names in the documents, and forbidden words.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use imirror::web::setup;
 use imirror_tests::node::imirror_binary;
 use imirror_tests::source_tree::{
     backticked_words, code_lines, fenced_blocks, files_under, read_source, rust_sources, workspace_root,
 };
+use imirror_web::setup;
 
 /// The problems found, one per line.
 #[derive(Default)]
@@ -38,98 +38,12 @@ fn has_word(text: &str, word: &str) -> bool {
 }
 
 #[test]
-fn modules_import_only_from_lower_layers() {
-    let architecture = read_source("ARCHITECTURE.md");
-    let line = architecture.lines().find(|line| line.trim().starts_with("os < ")).expect("the list of layers");
-    let layers: Vec<&str> = line.trim().split(" < ").collect();
-    let library = read_source("node/src/lib.rs");
-    let modules: Vec<&str> =
-        library.lines().filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';')).chain(["main"]).collect();
-    assert_eq!(layers, modules, "ARCHITECTURE.md and lib.rs name the same modules in the same order");
-    let layer_index = |name: &str| layers.iter().position(|layer| *layer == name);
-    let mut findings = Findings::default();
-    for (path, text) in rust_sources("node/src") {
-        let layer = path.iter().nth(2).unwrap().to_str().unwrap().trim_end_matches(".rs");
-        let Some(own_index) = layer_index(layer) else { continue };
-        // The layering rule also applies to tests.
-        for (i, line) in text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")) {
-            for rest in line.split("crate::").skip(1) {
-                let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
-                let is_valid = layer_index(imported).is_some_and(|imported| imported <= own_index);
-                findings
-                    .report_unless(is_valid, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
-            }
-        }
-    }
-    findings.assert_empty();
-}
-
-/// A type in one of the orders of components in ARCHITECTURE.md.
-struct Component<'a> {
-    name: &'a str,
-    file: &'a Path,
-    /// The type's file, or its directory if that file is a `mod.rs`.
-    module: &'a Path,
-}
-
-impl<'a> Component<'a> {
-    fn find(name: &'a str, files: &'a BTreeMap<PathBuf, String>) -> Self {
-        let defines_type = |text| has_word(text, &format!("struct {name}"));
-        let (file, _) = files.iter().find(|(_, text)| defines_type(text)).unwrap_or_else(|| panic!("no type {name}"));
-        let module = if file.ends_with("mod.rs") { file.parent().unwrap() } else { file };
-        Self { name, file, module }
-    }
-
-    /// Returns whether `line`, which is in the top-level module `layer`, names the type or imports from its module.
-    fn is_used_in(&self, line: &str, layer: &str) -> bool {
-        let module = self.module.file_stem().unwrap().to_str().unwrap();
-        let path = line.split_once(&format!("crate::{layer}:")).or(line.split_once("super:"));
-        has_word(line, self.name) || path.is_some_and(|(_, path)| path.contains(&format!(":{module}::")))
-    }
-}
-
-/// Checks each line of the form `directory/: First < Second` in ARCHITECTURE.md. A file belongs to the innermost
-/// component whose module contains it. A file outside all components may use none, except for the directory's `mod.rs`.
-#[test]
-fn components_import_only_from_lower_components() {
-    let architecture = read_source("ARCHITECTURE.md");
-    let orders = architecture.lines().filter(|line| line.contains(" < "));
-    let mut findings = Findings::default();
-    for (layer, order) in orders.filter_map(|line| line.trim().split_once("/: ")) {
-        let dir = format!("node/src/{layer}");
-        let files = rust_sources(&dir);
-        let components: Vec<_> = order.split(" < ").map(|name| Component::find(name, &files)).collect();
-
-        for (path, text) in &files {
-            let owners = (0..components.len()).filter(|index| path.starts_with(components[*index].module));
-            let higher = match owners.max_by_key(|index| components[*index].module.iter().count()) {
-                Some(owner) => &components[owner + 1..],
-                None if *path == Path::new(&dir).join("mod.rs") => &[],
-                None => &components[..],
-            };
-            for (number, line) in code_lines(path, text) {
-                let place = || format!("{}:{number}", path.display());
-                for component in higher {
-                    let is_used = component.is_used_in(line, layer);
-                    findings.report_unless(!is_used, || format!("{}: uses the higher `{}`", place(), component.name));
-                }
-                for Component { name, file, .. } in &components {
-                    let is_misplaced = path != file && line == format!("impl {name} {{");
-                    findings.report_unless(!is_misplaced, || format!("{}: `{name}` has its own file", place()));
-                }
-            }
-        }
-    }
-    findings.assert_empty();
-}
-
-#[test]
 fn download_engine_knows_nothing_about_fetches_and_repositories() {
     let mut findings = Findings::default();
-    for (path, text) in rust_sources("node/src/fetch/download") {
+    for (path, text) in rust_sources("node/fetch/src/download") {
         for (number, line) in code_lines(&path, &text) {
             let is_independent =
-                !["crate::fetch", "crate::repository", "super::super"].iter().any(|name| line.contains(name));
+                !["crate::", "imirror_content::repository", "super::super"].iter().any(|name| line.contains(name));
             findings.report_unless(is_independent, || format!("{}:{number}: {}", path.display(), line.trim()));
         }
     }
@@ -188,14 +102,10 @@ fn modules_with_tests_are_not_imported() {
 #[test]
 fn every_rust_file_is_declared_as_a_module() {
     let mut findings = Findings::default();
-    for (dir, crate_roots) in [
-        ("node/src", &["lib.rs", "main.rs"][..]),
-        ("protocol/src", &["lib.rs"]),
-        ("protocol/common/src", &["lib.rs"]),
-        ("simulations/src", &["lib.rs", "main.rs"]),
-        ("tests/src", &["lib.rs"]),
-        ("tests/end_to_end", &["main.rs"]),
-    ] {
+    let crate_roots = ["lib.rs", "main.rs"];
+    let libraries = files_under(".", |path| path.ends_with("src/lib.rs"));
+    let dirs = libraries.keys().map(|path| path.parent().unwrap().to_str().unwrap());
+    for dir in dirs.chain(["tests/end_to_end"]) {
         let files = rust_sources(dir);
         for path in files.keys() {
             let relative_path = path.strip_prefix(dir).unwrap();
@@ -227,30 +137,16 @@ fn every_rust_file_is_declared_as_a_module() {
 #[test]
 fn items_named_in_the_architecture_document_exist() {
     let text = read_source("ARCHITECTURE.md");
-    let mut files = rust_sources("node/src");
-    files.extend(["protocol", "client/src"].into_iter().flat_map(rust_sources));
-    let source = Path::new("node/src");
+    let files = files_under(".", |_| true);
     let mut findings = Findings::default();
-    for name in backticked_words(&text) {
-        let name = name.trim();
+    for name in backticked_words(&text).map(str::trim) {
+        // A path can omit its first directories.
         if name.ends_with(".rs") {
-            // A file can be named with or without its directory.
             let exists = files.keys().any(|path| path.ends_with(name));
             findings.report_unless(exists, || format!("there is no file `{name}`"));
-        } else if name.ends_with('/') && is_snake_case_name(name.trim_end_matches('/')) {
-            let exists = workspace_root().join(source).join(name).is_dir() || workspace_root().join(name).is_dir();
-            findings.report_unless(exists, || format!("there is no folder `{name}`"));
-        } else if name.contains("::") {
-            // The path consists of modules, optionally followed by an item in the last module.
-            let segments: Vec<&str> = name.split("::").collect();
-            let modules: PathBuf =
-                segments.iter().take_while(|segment| is_snake_case_name(segment)).take(segments.len() - 1).collect();
-            let candidates = [modules.with_extension("rs"), modules.join("mod.rs")].map(|path| source.join(path));
-            let module = candidates.iter().find_map(|path| files.get(path));
-            let item = segments.get(modules.iter().count()).copied().unwrap_or_default();
-            // A re-exported item counts too, so it is enough that the module mentions the name.
-            let exists = module.is_some_and(|text| item.is_empty() || has_word(text, item));
-            findings.report_unless(exists, || format!("there is no `{name}`"));
+        } else if name.ends_with('/') && !name.starts_with('/') {
+            let exists = files.keys().flat_map(|path| path.ancestors()).any(|path| path.ends_with(name));
+            findings.report_unless(exists, || format!("there is no directory `{name}`"));
         }
     }
     findings.assert_empty();
@@ -323,9 +219,7 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
         "PUBLISHING.md",
         "ARCHITECTURE.md",
         "client/README.md",
-        "client/BEHAVIOUR.md",
         "deploy/README.md",
-        "node/README.md",
         "simulations/README.md",
         "tests/README.md",
     ] {

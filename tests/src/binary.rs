@@ -1,7 +1,7 @@
 //! Finds the `imirror` binary under test.
 //!
 //! Cargo builds that binary only together with the integration tests of its own package. A command such as
-//! `cargo test -p imirror-tests` builds just the node's library, and leaves the binary of an earlier build in place.
+//! `cargo test -p imirror-tests` builds just libraries, and leaves the binary of an earlier build in place.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -11,9 +11,6 @@ use crate::source_tree::source_tree_path;
 
 /// `tests/run` sets this variable if it builds the binary.
 const BINARY_IS_BUILT_ENV_VAR: &str = "TEST_BINARY_IS_BUILT";
-
-/// The workspace's libraries that the binary contains.
-const LINKED_PACKAGES: [&str; 4] = ["imirror", "imirror-client", "imirror-common", "imirror-protocol"];
 
 /// Returns the binary that `IMIRROR_BIN` names, or else the one that was built with the tests. Panics if the latter is
 /// missing or out of date.
@@ -48,9 +45,17 @@ fn profile_directory() -> PathBuf {
 /// change to any of them, so a command that builds the binary passes this check.
 fn is_binary_current(profile_directory: &Path, workspace: &Path) -> bool {
     let Some(linked_at) = modified_at(&profile_directory.join("imirror")) else { return false };
-    let library_sources = LINKED_PACKAGES.iter().flat_map(|name| library_sources(profile_directory, name));
+    let library_sources = linked_packages(profile_directory).flat_map(|name| library_sources(profile_directory, &name));
     let mut sources = library_sources.chain(["node/src/main.rs".to_owned()]);
     sources.all(|source| modified_at(&workspace.join(source)).is_none_or(|changed_at| changed_at <= linked_at))
+}
+
+/// Returns the workspace's packages that have been built for the binary.
+pub fn linked_packages(profile_directory: &Path) -> impl Iterator<Item = String> + use<> {
+    let packages = std::fs::read_dir(profile_directory.join("build")).into_iter().flatten().flatten();
+    let names = packages.filter_map(|package| package.file_name().into_string().ok());
+    let for_tests = ["imirror-fuzz", "imirror-simulations", "imirror-tests"];
+    names.filter(move |name| name.starts_with("imirror") && !for_tests.contains(&name.as_str()))
 }
 
 /// Returns the source files of the latest build of a library, from the compiler's dep-info file. Cargo writes a

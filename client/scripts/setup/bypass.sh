@@ -1,7 +1,7 @@
 
 # === Counting the repositories that bypass the cache, for --strict and for the node's list of clients. $work/verdicts
 # has a line `VERDICT TEXT` for each repository or tool, where VERDICT is `cached` or a reason. Only the number of
-# lines with each verdict leaves this machine. node/src/telemetry/status/bypass.rs describes the reasons.
+# lines with each verdict leaves this machine. node/telemetry/src/status/bypass.rs describes the reasons.
 
 INTENDED_REASONS='excluded private unsupported'
 UNINTENDED_REASONS='proxy refused upstream unstored unsigned hosts settings hook incomplete'

@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode};
-use imirror::config::CacheSize;
-use imirror::content::Url;
-use imirror::family::classify_url;
-use imirror::os::clock::Clock;
-use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
+use imirror_base::config::CacheSize;
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
 
 use super::url;
 

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use imirror::store::WritePurpose;
+use imirror_store::WritePurpose;
 
 use super::fill::{object_metadata, open_store, runtime};
 use super::{percentile, pseudo_random_numbers};

@@ -4,46 +4,45 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::os::clock::Timestamp;
-
-pub(crate) const DECLARATION_PERIOD_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+pub const DECLARATION_PERIOD_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// The limit for the names of all declarations. The oldest are dropped.
-pub(crate) const DECLARED_PACKAGES_MAX: usize = 1000;
+pub const DECLARED_PACKAGES_MAX: usize = 1000;
 
 /// A declaration that has ended is kept, because it overrides the earlier one of a server that was down.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Declaration {
-    pub(crate) made_at: Timestamp,
+pub struct Declaration {
+    pub made_at: Timestamp,
     pub(crate) until: Timestamp,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Declarations {
-    pub(crate) offline: Declaration,
+pub struct Declarations {
+    pub offline: Declaration,
     /// The packages that every server keeps, by name or pattern.
-    pub(crate) packages: BTreeMap<String, Declaration>,
+    pub packages: BTreeMap<String, Declaration>,
 }
 
 impl Declaration {
     /// Returns a declaration that overrides this one, even if this one comes from a server whose clock is ahead.
-    pub(crate) fn replacement(self, now: Timestamp, period: Duration) -> Self {
+    pub fn replacement(self, now: Timestamp, period: Duration) -> Self {
         // Without a period, the declaration must also have ended on a server whose clock is behind.
         let until = if period.is_zero() { Timestamp::default() } else { now + period };
         Self { made_at: now.max(self.made_at + Duration::from_millis(1)), until }
     }
 
     /// Returns the end, unless it has passed. An end that only a wrong clock explains does not count either.
-    pub(crate) fn end_if_in_force(self, now: Timestamp) -> Option<Timestamp> {
+    pub fn end_if_in_force(self, now: Timestamp) -> Option<Timestamp> {
         (now < self.until && self.until.since(now) <= 2 * DECLARATION_PERIOD_MAX).then_some(self.until)
     }
 }
 
 impl Declarations {
-    pub(crate) fn merge(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         self.offline = self.offline.max(other.offline);
         for (name, theirs) in &other.packages {
             let own = self.packages.entry(name.clone()).or_default();
@@ -53,7 +52,7 @@ impl Declarations {
     }
 
     /// Replaces the declarations for `names`, and keeps those for other packages.
-    pub(crate) fn declare_packages(&mut self, names: &[String], now: Timestamp, period: Duration) {
+    pub fn declare_packages(&mut self, names: &[String], now: Timestamp, period: Duration) {
         let declaration = self.packages.values().copied().max().unwrap_or_default().replacement(now, period);
         self.packages.extend(names.iter().map(|name| (name.clone(), declaration)));
         self.drop_oldest_packages();

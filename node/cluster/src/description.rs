@@ -3,12 +3,11 @@
 //! and must never change.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use imirror_content::family::ContentClass;
+use imirror_content::{Algorithm, Digest, KeyHash, Url};
 use imirror_protocol::transfer::{self, HEADERS_PER_OBJECT_MAX, HttpHeader, ObjectDescription};
 use imirror_protocol::wire::{BoundedBytes, BoundedVec};
-
-use crate::content::{Algorithm, Digest, KeyHash, Url};
-use crate::family::ContentClass;
-use crate::store::{CacheEntry, CachedResponseHead};
+use imirror_store::{CacheEntry, CachedResponseHead};
 
 const CONTENT_CLASSES_BY_WIRE_CODE: [ContentClass; 4] =
     [ContentClass::Package, ContentClass::ImmutableMetadata, ContentClass::MutableMetadata, ContentClass::Other];

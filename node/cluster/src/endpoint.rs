@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use imirror_base::os::net;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
     AsyncUdpSocket, ClientConfig, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime,
@@ -14,7 +15,6 @@ use quinn::{
 use super::identity::Identity;
 use super::packet_filter::{ConnectionIds, FilteredSocket, PacketFilter};
 use super::send_queue::SendQueue;
-use crate::os::net;
 
 /// The maximum number of concurrent request streams per peer. Each permitted stream costs memory even while it is
 /// unused.
@@ -55,7 +55,7 @@ const PENDING_HANDSHAKES_MAX: usize = 256;
 /// # Errors
 ///
 /// Fails if the port is in use or UDP is not available.
-pub fn open_quic_endpoint(
+pub(crate) fn open_quic_endpoint(
     identity: &Identity,
     address: SocketAddr,
     packet_filter: &Arc<PacketFilter>,
@@ -88,7 +88,7 @@ fn open_socket(
     packet_filter: &Arc<PacketFilter>,
 ) -> anyhow::Result<Arc<dyn AsyncUdpSocket>> {
     #[cfg(debug_assertions)]
-    if let Some(network) = crate::os::simulation::network() {
+    if let Some(network) = imirror_base::os::simulation::network() {
         return Ok(network.bind_udp(address));
     }
     let (socket, buffer_size) = net::bind_udp(address, SOCKET_BUFFER_BYTES).with_context(|| {
@@ -167,7 +167,7 @@ mod tests {
     use imirror_protocol::token::Token;
 
     use super::*;
-    use crate::cluster::identity::TLS_SERVER_NAME;
+    use crate::identity::TLS_SERVER_NAME;
 
     #[tokio::test]
     async fn unread_transfers_do_not_block_the_control_stream() {

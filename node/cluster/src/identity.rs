@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use imirror_base::config::Role;
+use imirror_base::os::files::{Durability, FileMode, replace_file};
 use imirror_common::ciphers::PreferredCipher;
 use imirror_protocol::NodeId;
 use imirror_protocol::token::{SiteId, Token};
@@ -30,11 +32,8 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version::TLS13};
 
-use crate::config::Role;
-use crate::os::files::{Durability, FileMode, replace_file};
-
 /// The name in every node's certificate. Nodes are identified by their public keys, not by name.
-pub const TLS_SERVER_NAME: &str = "node.imirror";
+pub(crate) const TLS_SERVER_NAME: &str = "node.imirror";
 
 /// The ALPN protocol name.
 const ALPN: &[u8] = b"imirror/1";
@@ -173,7 +172,7 @@ impl Identity {
 
 /// Saves a predictable private key in `state_dir`, so that a test's node has the same ID in every run.
 #[cfg(debug_assertions)]
-pub(crate) fn save_key_from_seed(state_dir: &Path, seed: [u8; 32]) -> io::Result<()> {
+pub fn save_key_from_seed(state_dir: &Path, seed: [u8; 32]) -> io::Result<()> {
     write_private_file(&state_dir.join(KEY_FILE_NAME), &[&ED25519_PKCS8_PREFIX[..], &seed].concat())
 }
 
@@ -188,7 +187,7 @@ impl TimeProvider for FixedTimeProvider {
 }
 
 /// Returns the node ID for a certificate. The caller must have verified the certificate.
-pub fn node_id_from_certificate(certificate: &CertificateDer<'_>) -> Option<NodeId> {
+pub(crate) fn node_id_from_certificate(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     Some(NodeId::of_public_key(&parsed.subject_public_key_info()))
 }
@@ -304,7 +303,7 @@ mod tests {
     impl Identity {
         /// Returns an identity that trusts `site` but presents a certificate signed by `issuer`. If `expired` is set,
         /// the certificate was valid only during 2019.
-        pub(in crate::cluster) fn with_certificate_issued_by(site: &Token, issuer: &Token, expired: bool) -> Self {
+        pub(crate) fn with_certificate_issued_by(site: &Token, issuer: &Token, expired: bool) -> Self {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
             let mut params = node_certificate_params().unwrap();
             if expired {

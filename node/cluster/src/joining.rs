@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
+use imirror_base::config::{Role, SiteSettings};
 use imirror_protocol::ConnectionId;
 use imirror_protocol::token::Token;
 use tokio::time::timeout;
@@ -15,7 +16,6 @@ use super::identity::Identity;
 use super::links::{self, StreamKind};
 use super::queries::{PeerQuery, PeerQueryError, decode_response};
 use super::site::reports::request_report;
-use crate::config::{Role, SiteSettings};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -74,7 +74,7 @@ pub(super) struct PeerLink {
 
 /// The number of bytes sent and received on a connection to a peer, including QUIC headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LinkByteCounts {
+pub(crate) struct LinkByteCounts {
     pub sent: u64,
     pub received: u64,
 }

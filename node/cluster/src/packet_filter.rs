@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use imirror_base::os::entropy;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
@@ -23,7 +24,6 @@ use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
 use super::endpoint::unmap_ipv4_address;
 use super::identity::Identity;
 use super::send_queue::SendQueue;
-use crate::os::entropy;
 
 /// The length of a QUIC connection ID, in bytes. The first `CONNECTION_ID_RANDOM_BYTES` bytes are random.
 const CONNECTION_ID_LEN: usize = 8;
@@ -91,14 +91,14 @@ impl ConnectionIdGenerator for ConnectionIds {
 /// The state of the filter for UDP packets that do not come from a node: the number of dropped packets, and the node
 /// addresses that are exempt from filtering.
 #[derive(Debug, Default)]
-pub struct PacketFilter {
+pub(crate) struct PacketFilter {
     dropped_packets: AtomicU64,
     exempt_addresses: Mutex<BTreeSet<SocketAddr>>,
 }
 
 impl PacketFilter {
     /// Returns the number of dropped packets.
-    pub fn dropped_packet_count(&self) -> u64 {
+    pub(crate) fn dropped_packet_count(&self) -> u64 {
         self.dropped_packets.load(Ordering::Relaxed)
     }
 

@@ -11,19 +11,22 @@ use serde::{Deserialize, Serialize};
 
 use super::declarations::Declarations;
 use super::roster::RosterUpdate;
-pub(crate) use super::site::reports::PEER_REPORT_BYTES_MAX;
-use super::site::{ShortKey, Site};
-use crate::content::KeyHash;
-use crate::os::clock::Timestamp;
-use crate::telemetry::RepositorySavings;
-use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficHistoryReplica, TrafficRateSeries, TrafficTotals};
-use crate::telemetry::status::{
+pub use super::site::reports::PEER_REPORT_BYTES_MAX;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::KeyHash;
+use imirror_telemetry::RepositorySavings;
+use imirror_telemetry::history::{
+    ChartTimeSpan, TotalsByNode, TrafficHistoryReplica, TrafficRateSeries, TrafficTotals,
+};
+use imirror_telemetry::status::{
     Audience, ClientStatistics, DailyAndAllTimeTraffic, FileListQuery, PeerStatusReport, UpstreamServerTraffic,
 };
 
+use super::site::{ShortKey, Site};
+
 /// A query from one node to another.
 #[derive(Debug)]
-pub(crate) enum PeerQuery {
+pub enum PeerQuery {
     /// Requests the peer's current status, as a [`StatusReportResponse`].
     Status,
     /// Requests the peer's [`TrafficRateSeries`] for a chart.
@@ -48,7 +51,7 @@ pub(crate) enum PeerQuery {
     PackageRequestCounts,
     /// Asks which of these package files the peer's clients have recently requested, for the prefetcher's statistics.
     RequestedPackages(Vec<ShortKey>),
-    /// Requests the peer's [`crate::config::SiteSettings`], for a server that joins the site.
+    /// Requests the peer's [`imirror_base::config::SiteSettings`], for a server that joins the site.
     SiteSettings,
     /// Requests the peer's `public_address`, and whether the peer is stopping.
     PublicAddress,
@@ -93,13 +96,13 @@ impl PeerQuery {
     }
 
     /// Returns whether a server responds to this query from a workstation, which sees no more of it than a visitor does.
-    pub(crate) const fn is_open_to_workstations(&self) -> bool {
+    pub const fn is_open_to_workstations(&self) -> bool {
         matches!(self, Self::Status | Self::TransferRates(_) | Self::TrafficTotals(_) | Self::RosterAndStatistics(_))
     }
 
     /// Returns the query to which a workstation responds, which trusts no sender, or `None` if it declines.
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub(crate) fn restrict_for_untrusted_peer(self) -> Option<Self> {
+    pub fn restrict_for_untrusted_peer(self) -> Option<Self> {
         match self {
             // These queries reveal the node's status and cached files, and change nothing.
             Self::Status
@@ -127,7 +130,7 @@ impl PeerQuery {
     }
 
     /// Parses a peer's query. Returns `None` if the query is malformed or comes from a later version.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         use serde_json::from_str as json;
         match text.split_once(' ') {
             None if text == "now" => Some(Self::Status),
@@ -157,7 +160,7 @@ impl PeerQuery {
 
 /// The reason why a [`PeerQuery`] has no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PeerQueryError {
+pub enum PeerQueryError {
     /// The peer is unreachable, did not respond in time, or sent a malformed response.
     NoResponse,
     /// The peer is working, but does not know the query or has no result for it.
@@ -166,7 +169,7 @@ pub(crate) enum PeerQueryError {
 
 impl Site {
     /// Sends `query` to `peer`, and decodes the response if it arrives within `timeout`.
-    pub(crate) async fn query_peer<T: DeserializeOwned>(
+    pub async fn query_peer<T: DeserializeOwned>(
         &self,
         peer: NodeId,
         query: &PeerQuery,
@@ -177,7 +180,7 @@ impl Site {
     }
 
     /// Sends `query` to those `members` that are connected, and returns the results that arrive within `timeout`.
-    pub(crate) async fn query_peers<T: DeserializeOwned>(
+    pub async fn query_peers<T: DeserializeOwned>(
         &self,
         members: &[MemberStatus],
         query: &PeerQuery,
@@ -189,7 +192,7 @@ impl Site {
     }
 
     /// Returns the connected servers, whose responses this node trusts. A workstation trusts no peer.
-    pub(crate) fn trusted_peers(&self) -> Vec<MemberStatus> {
+    pub fn trusted_peers(&self) -> Vec<MemberStatus> {
         if self.is_workstation(self.own_node_id()) {
             return Vec::new();
         }
@@ -209,45 +212,45 @@ pub(super) fn decode_response<T: DeserializeOwned>(response: Option<Vec<u8>>) ->
 /// A peer's response to [`PeerQuery::Status`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct StatusReportResponse {
-    pub(crate) report: PeerStatusReport,
+pub struct StatusReportResponse {
+    pub report: PeerStatusReport,
     /// The peer's transfer rates for the two newest data points of the one-hour traffic chart.
-    pub(crate) recent: Option<TrafficRateSeries>,
+    pub recent: Option<TrafficRateSeries>,
     /// The traffic totals of all nodes, as known to the peer.
-    pub(crate) counted: TotalsByNode,
+    pub counted: TotalsByNode,
 }
 
 /// One node's traffic history and its statistics by upstream server and by client. Peers keep a copy, so that they can
 /// show the statistics while the node is down.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct NodeStatistics {
-    pub(crate) node: NodeId,
+pub struct NodeStatistics {
+    pub node: NodeId,
     /// When the statistics were collected, by the clock of the node that they describe.
-    pub(crate) taken_at: Timestamp,
-    pub(crate) totals: DailyAndAllTimeTraffic,
-    pub(crate) traffic: TrafficHistoryReplica,
-    pub(crate) servers: Vec<UpstreamServerTraffic>,
+    pub taken_at: Timestamp,
+    pub totals: DailyAndAllTimeTraffic,
+    pub traffic: TrafficHistoryReplica,
+    pub servers: Vec<UpstreamServerTraffic>,
     #[serde(default)]
-    pub(crate) repositories: RepositorySavings,
-    pub(crate) clients: Vec<ClientStatistics>,
+    pub repositories: RepositorySavings,
+    pub clients: Vec<ClientStatistics>,
 }
 
 /// The argument of [`PeerQuery::RosterAndStatistics`], and also the response.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct RosterAndStatisticsMessage {
-    pub(crate) roster: RosterUpdate,
+pub struct RosterAndStatisticsMessage {
+    pub roster: RosterUpdate,
     /// The sender's statistics. In a response, they are omitted if the requester's copy is up to date. In a request,
     /// they are included only when the sender is shutting down.
-    pub(crate) statistics: Option<NodeStatistics>,
+    pub statistics: Option<NodeStatistics>,
     /// If the requesting node already has a copy of the responding node's statistics, the `taken_at` time and the
     /// traffic totals of that copy. The response then contains only the newer traffic history.
-    pub(crate) known: Option<(Timestamp, TrafficTotals)>,
+    pub known: Option<(Timestamp, TrafficTotals)>,
 }
 
 impl NodeStatistics {
     /// Omits the names of clients, upstream hosts and repositories.
-    pub(crate) fn for_visitors(self) -> Self {
+    pub fn for_visitors(self) -> Self {
         Self { servers: Vec::new(), repositories: RepositorySavings::default(), clients: Vec::new(), ..self }
     }
 }

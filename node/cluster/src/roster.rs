@@ -10,12 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use imirror_protocol::{ExpectedServers, NodeId};
+use imirror_telemetry::history::TrafficTotals;
+use imirror_telemetry::status::{DownNode, MissingNode, NodeDownReason, NodeVersionAndNetwork};
 use serde::{Deserialize, Serialize};
-
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::TrafficTotals;
-use crate::telemetry::status::{DownNode, MissingNode, NodeDownReason, NodeVersionAndNetwork};
 
 /// The maximum number of nodes in the roster, the list of all known nodes including those that are down. The nodes that
 /// were seen longest ago are dropped first.
@@ -34,7 +33,7 @@ const DIALLED_ABSENT_SERVERS_MAX: usize = 32;
 
 /// The last known state of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RosterEntry {
+pub struct RosterEntry {
     node: NodeId,
     profile: NodeProfile,
     last_seen: Timestamp,
@@ -49,26 +48,26 @@ pub(crate) struct RosterEntry {
 /// down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct NodeProfile {
-    pub(crate) name: String,
-    pub(crate) address: String,
-    pub(crate) version: Option<String>,
-    pub(crate) zone: String,
+pub struct NodeProfile {
+    pub name: String,
+    pub address: String,
+    pub version: Option<String>,
+    pub zone: String,
     /// Whether the node is a workstation. It is normal for a workstation to be off, so it is never reported as down.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_workstation: bool,
+    pub is_workstation: bool,
 }
 
 /// A message with which a node tells a peer which nodes are down or have been removed from the list of known nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct RosterUpdate {
+pub struct RosterUpdate {
     /// The sender's current time. The receiver uses it to convert `last_seen` to its own clock.
     sent_at: Timestamp,
     records: Vec<RosterEntry>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Roster {
+pub struct Roster {
     records: BTreeMap<NodeId, RosterEntry>,
     /// The nodes that the cluster protocol listed as members at the last call of `observe_members`. `connected` holds
     /// the members that had a connection at that time.
@@ -88,7 +87,7 @@ impl RosterEntry {
 
 impl Roster {
     /// Restores the list of known nodes (the roster) from the entries that were saved before the last restart.
-    pub(crate) fn from_records(records: Vec<RosterEntry>) -> Self {
+    pub fn from_records(records: Vec<RosterEntry>) -> Self {
         let reported_removals = records.iter().filter(|it| it.is_removed()).map(|it| it.node).collect();
         let records = records.into_iter().take(ROSTER_ENTRIES_MAX).map(|record| (record.node, record)).collect();
         Self { records, reported_removals, ..Self::default() }
@@ -96,7 +95,7 @@ impl Roster {
 
     /// Returns the entries of all known nodes if there are unsaved changes, and marks the changes as saved. Newer
     /// `last_seen` times count as a change only if `include_times` is set.
-    pub(crate) fn take_entries_to_save(&mut self, include_times: bool) -> Option<Vec<RosterEntry>> {
+    pub fn take_entries_to_save(&mut self, include_times: bool) -> Option<Vec<RosterEntry>> {
         let has_times_to_save = include_times && self.records.len() > 1;
         let is_due = std::mem::take(&mut self.has_unsaved_change) || has_times_to_save;
         is_due.then(|| self.records.values().cloned().collect())
@@ -104,7 +103,7 @@ impl Roster {
 
     /// Updates the list of known nodes (the roster) from the cluster's current members, including this node. The
     /// profile of a member that is not connected is `None`. `has_left` returns whether a node announced its shutdown.
-    pub(crate) fn observe_members(
+    pub fn observe_members(
         &mut self,
         members: Vec<(NodeId, Option<NodeProfile>)>,
         has_left: impl Fn(NodeId) -> bool,
@@ -141,7 +140,7 @@ impl Roster {
     }
 
     /// Drops the workstations that have been absent for `ABSENT_WORKSTATION_TTL`, and returns their IDs.
-    pub(crate) fn drop_long_absent_workstations(&mut self, now: Timestamp) -> Vec<NodeId> {
+    pub fn drop_long_absent_workstations(&mut self, now: Timestamp) -> Vec<NodeId> {
         let has_expired =
             |it: &RosterEntry| it.profile.is_workstation && now.since(it.last_seen) > ABSENT_WORKSTATION_TTL;
         let dropped: Vec<NodeId> = self.records.values().filter(|it| has_expired(it)).map(|it| it.node).collect();
@@ -153,13 +152,13 @@ impl Roster {
     /// Returns the entries to send to peers: those of nodes that are down or have ever been removed from the list of
     /// known nodes. Other nodes are omitted, because peers see running nodes directly, and need not know of absent
     /// workstations.
-    pub(crate) fn build_update_for_peers(&self, now: Timestamp) -> RosterUpdate {
+    pub fn build_update_for_peers(&self, now: Timestamp) -> RosterUpdate {
         let records = self.records.values().filter(|it| !self.members.contains(&it.node) || it.revision > 0);
         let records = records.filter(|it| !it.profile.is_workstation);
         RosterUpdate { sent_at: now, records: records.cloned().collect() }
     }
 
-    pub(crate) fn merge(&mut self, update: RosterUpdate, now: Timestamp) {
+    pub fn merge(&mut self, update: RosterUpdate, now: Timestamp) {
         for mut record in update.records.into_iter().take(ROSTER_ENTRIES_MAX) {
             record.last_seen = now.earlier_by(update.sent_at.since(record.last_seen));
             let Some(known) = self.records.get(&record.node) else {
@@ -181,7 +180,7 @@ impl Roster {
     }
 
     /// Marks `node` as removed, so that it is not listed until it next connects.
-    pub(crate) fn remove(&mut self, node: NodeId) {
+    pub fn remove(&mut self, node: NodeId) {
         if let Some(known) = self.records.get(&node) {
             self.insert_entry(RosterEntry { revision: known.revision | 1, ..known.clone() });
         }
@@ -218,7 +217,7 @@ impl Roster {
 
     /// Returns the servers that are down, sorted by name. Their traffic fields are left empty, because this module has
     /// no traffic statistics.
-    pub(crate) fn down_nodes(&self, now: Timestamp) -> Vec<(NodeId, DownNode)> {
+    pub fn down_nodes(&self, now: Timestamp) -> Vec<(NodeId, DownNode)> {
         let describe = |record: &RosterEntry| {
             let NodeProfile { name, address, version, zone, .. } = record.profile.clone();
             let down = DownNode {
@@ -240,7 +239,7 @@ impl Roster {
 
     /// Returns the nodes that disappeared without announcing a shutdown, within the last day and while this process was
     /// running. The status JSON lists these nodes in its `gone` field.
-    pub(crate) fn recently_missing_nodes(&self, now: Timestamp) -> Vec<MissingNode> {
+    pub fn recently_missing_nodes(&self, now: Timestamp) -> Vec<MissingNode> {
         let is_recent = |(node, down): &(NodeId, DownNode)| {
             down.state == NodeDownReason::Missing
                 && down.seconds < LISTED_AS_GONE_PERIOD.as_secs()
@@ -253,7 +252,7 @@ impl Roster {
     }
 
     /// Returns the last known name of a node, even if it has been removed.
-    pub(crate) fn name_of(&self, node: NodeId) -> String {
+    pub fn name_of(&self, node: NodeId) -> String {
         self.records.get(&node).map_or_else(|| node.to_string(), |record| record.profile.name.clone())
     }
 

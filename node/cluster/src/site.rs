@@ -24,11 +24,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use imirror_base::os::clock::Clock;
+use imirror_base::os::{entropy, tasks};
+use imirror_content::KeyHash;
 use imirror_protocol::token::{SiteId, Token};
 use imirror_protocol::{
     Cluster, Config, Incarnation, Input, Instant, Key, MemberStatus, NodeId, PeerDownloadPlan, PeerRequestOutcome,
     Status,
 };
+use imirror_telemetry::metrics::PeerTrafficCounters;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
@@ -41,10 +45,6 @@ use super::endpoint;
 use super::identity::{Identity, RoleVerifier};
 use super::links::{PeerLink, PeerStream, StreamKind};
 use super::packet_filter::PacketFilter;
-use crate::content::KeyHash;
-use crate::os::clock::Clock;
-use crate::os::{entropy, tasks};
-use crate::telemetry::metrics::PeerTrafficCounters;
 
 use connections::CONCURRENT_HANDSHAKES_MAX;
 use driver::BackgroundJob;
@@ -52,11 +52,12 @@ use leases::{DownloadLeaseResponse, RevalidationResult};
 use warnings::PeerWarning;
 
 pub use chains::ChainLink;
-pub use demand::{ObjectRequestCounter, PackagePopularity, ShortKey, short_key};
+pub use demand::{ObjectRequestCounter, ShortKey, short_key};
 pub use detour::{DeclinedDetour, DetourPurpose, DetourRequest};
 pub use host::{LoadAndCacheUsage, SiteCallbacks};
 pub use leases::{DownloadLease, DownloadLeaseOutcome, RevalidationLease, RevalidationQueryOutcome};
-pub use purge::{PeerPurgeRequest, PurgeResult};
+pub use purge::PeerPurgeRequest;
+pub(crate) use purge::PurgeResult;
 
 /// The settings with which a node joins its site.
 #[derive(Debug, Clone)]
@@ -397,7 +398,7 @@ impl Site {
     /// # Errors
     ///
     /// Fails if the peer is not connected or no stream can be opened, and on a server if the peer is a workstation.
-    pub async fn open_object_request_stream(&self, peer: NodeId) -> std::io::Result<PeerStream> {
+    pub(crate) async fn open_object_request_stream(&self, peer: NodeId) -> std::io::Result<PeerStream> {
         self.open_stream(peer, StreamKind::Object).await
     }
 
@@ -413,11 +414,11 @@ impl Site {
 
     /// Records the start of an object request to `peer`. Call [`Self::record_peer_request_finished`] when the request
     /// ends.
-    pub fn record_peer_request_started(&self, peer: NodeId) {
+    pub(crate) fn record_peer_request_started(&self, peer: NodeId) {
         self.0.feed_state_machine(Input::RequestStarted(peer));
     }
 
-    pub fn record_peer_request_finished(&self, peer: NodeId, outcome: PeerRequestOutcome) {
+    pub(crate) fn record_peer_request_finished(&self, peer: NodeId, outcome: PeerRequestOutcome) {
         self.0.feed_state_machine(Input::RequestFinished { peer, outcome });
     }
 

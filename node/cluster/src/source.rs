@@ -5,11 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use imirror_base::fault::Fault;
+use imirror_content::KeyHash;
 use imirror_protocol::download::timeouts;
 use imirror_protocol::transfer::{
     CompleteObjectInfo, DelegatedDownload, ObjectDescription, PartialObjectInfo, RequestedByteRange, RequestedPart,
 };
 use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
+use imirror_store::{BlockHashes, ObjectId};
 use tokio::time::{Instant, timeout};
 
 use super::description::{ObjectMetadata, decode_description, decode_object_metadata};
@@ -19,9 +22,6 @@ use super::transfer::{
     self, CompleteObjectTransfer, KnownContentHashes, ObjectRequest, PartialObjectTransfer, PeerResponse,
     TransferError, TransferErrorKind, TransferTimeouts,
 };
-use crate::content::KeyHash;
-use crate::fault::Fault;
-use crate::store::{BlockHashes, ObjectId};
 
 /// The details that a peer sends about a requested object before the content: its metadata, size, hash and time since
 /// revalidation.

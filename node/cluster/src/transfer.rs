@@ -13,17 +13,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use imirror_base::fault::{Cause, ErrorSource, Fault, RetryPolicy};
 use imirror_protocol::transfer::{
     CompleteObjectInfo, DelegatedDownload, GetRequest, PartialObjectInfo, RANGES_PER_REQUEST_MAX, RequestedByteRange,
     RequestedPart, ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, is_data_frame,
 };
 use imirror_protocol::wire::{self, BoundedVec};
 use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
+use imirror_store::{BlockHashes, ObjectId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::liveness::PeerLiveness;
-use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
-use crate::store::{BlockHashes, ObjectId};
 
 /// The list of an object's block hashes is read in steps of this many bytes, so that a peer that declares a huge object
 /// costs no more memory than it actually sends.
@@ -402,7 +402,7 @@ impl<S> FrameReader<S> {
 
 impl TransferError {
     /// Converts this error to the request outcome that the cluster state machine uses to rank the peer as a source.
-    pub fn to_request_outcome(&self) -> PeerRequestOutcome {
+    pub(crate) fn to_request_outcome(&self) -> PeerRequestOutcome {
         match self.kind {
             TransferErrorKind::Stalled(_) => PeerRequestOutcome::Stalled,
             TransferErrorKind::Broken => PeerRequestOutcome::Broken,

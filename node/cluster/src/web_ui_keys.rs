@@ -6,9 +6,8 @@
 
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use imirror_protocol::token::Token;
-
-use crate::os::clock::Timestamp;
 
 const KEY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 

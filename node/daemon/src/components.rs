@@ -9,6 +9,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use imirror_base::config::{self, Config, ConfigSources, LoadedConfig, SiteSettings};
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::{net, tasks};
+use imirror_cluster::declarations::Declarations;
+use imirror_cluster::discovery::{DiscoveryOptions, addresses_to_advertise};
+use imirror_cluster::identity::{self, Identity};
+use imirror_cluster::site::{NodeSettings, Site};
+use imirror_cluster::site_keys::{SiteSigningKeys, discard_server_secrets};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::access::AccessRules;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_fetch::{ActiveDownloads, FetchComponents, FetchOptions, NodeHandles, PeerFetcher, Purger, SilenceWatch};
+use imirror_prefetch::{ImportHandle, Prefetcher, Preparer};
+use imirror_proxy::Proxy;
+use imirror_proxy::logins::Logins;
+use imirror_proxy::python_index::PythonIndexPages;
+use imirror_proxy::registries::RegistryCache;
+use imirror_server::client::{CONNECT_TUNNELS_MAX, ClientService};
+use imirror_server::peer::PeerTransferService;
+use imirror_server::redirected::HostIsNodeCache;
+use imirror_snapshots::RepositorySnapshots;
+use imirror_store::Store;
+use imirror_telemetry::status::CacheVerificationProgress;
+use imirror_telemetry::{AccessLog, Telemetry};
+use imirror_upstream::mirror_lists::{CountmeReporter, MirrorListRefresher};
+use imirror_upstream::{ListenAddress, SiteMembership, UpstreamComponents};
+use imirror_web::events::EventBroadcaster;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -16,37 +44,9 @@ use super::connection_tests::ConnectionTests;
 use super::drain::DrainState;
 use super::role::RoleSettings;
 use super::service;
-use crate::cluster::declarations::Declarations;
-use crate::cluster::discovery::{DiscoveryOptions, addresses_to_advertise};
-use crate::cluster::identity::{self, Identity};
-use crate::cluster::site::{NodeSettings, Site};
-use crate::cluster::site_keys::{SiteSigningKeys, discard_server_secrets};
-use crate::config::{self, Config, ConfigSources, LoadedConfig, SiteSettings};
-use crate::fault::Fault;
-use crate::fetch::{ActiveDownloads, FetchComponents, FetchOptions, NodeHandles, PeerFetcher, Purger, SilenceWatch};
-use crate::logins::Logins;
-use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::{net, tasks};
-use crate::prefetch::{ImportHandle, Prefetcher, Preparer};
-use crate::proxy::Proxy;
-use crate::python_index::PythonIndexPages;
-use crate::registries::RegistryCache;
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules::access::AccessRules;
-use crate::rules::hops::NodeHeaderIdentity;
 use crate::search::FileSearch;
-use crate::server::client::{CONNECT_TUNNELS_MAX, ClientService};
-use crate::server::peer::PeerTransferService;
-use crate::server::redirected::HostIsNodeCache;
-use crate::snapshots::RepositorySnapshots;
 use crate::squid::responder::IcpResponder;
 use crate::statistics::{ClientHostNames, SiteStatistics};
-use crate::store::{self, Store};
-use crate::telemetry::status::CacheVerificationProgress;
-use crate::telemetry::{AccessLog, Telemetry};
-use crate::upstream::{ListenAddress, SiteMembership, UpstreamComponents};
-use crate::web::events::EventBroadcaster;
 
 const NETWORK_UP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -122,7 +122,7 @@ impl Components {
             is_workstation: config.is_workstation(),
             network: role.network,
         };
-        let options = store::StoreOptions {
+        let options = imirror_store::StoreOptions {
             dir: config.cache_dir.clone(),
             size: config.cache_size,
             memory_size: config.memory_size,

@@ -1,5 +1,5 @@
 //! Tests the connections whose failure a node cannot notice by itself: from clients to the other servers, and from this
-//! node to the central proxy. `telemetry/status/address_tests.rs` turns the results of all servers into problems.
+//! node to the central proxy. `telemetry/src/status/address_tests.rs` turns the results of all servers into problems.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,7 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
+use imirror_base::fault::Fault;
+use imirror_cluster::queries::{PeerQuery, PeerQueryError};
 use imirror_protocol::{MemberStatus, NodeId};
+use imirror_server::front::CentralProxyClient;
+use imirror_telemetry::status::{AddressFailure, AddressKind, AddressTest, NodeDownReason};
+use imirror_upstream::is_ordinary_destination;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,11 +20,6 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 
 use super::Components;
-use crate::cluster::queries::{PeerQuery, PeerQueryError};
-use crate::fault::Fault;
-use crate::server::front::CentralProxyClient;
-use crate::telemetry::status::{AddressFailure, AddressKind, AddressTest, NodeDownReason};
-use crate::upstream::is_ordinary_destination;
 
 const TEST_INTERVAL: Duration = Duration::from_secs(15);
 

@@ -14,15 +14,15 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use imirror_base::os::{net, tasks};
+use imirror_telemetry::redaction::RedactSecrets;
+use imirror_web::api::{self, RequestSender};
+use imirror_web::endpoint::Endpoint;
+use imirror_web::response::json_response;
 use tokio::net::UnixListener;
 use tokio::sync::{Semaphore, watch};
 
 use super::Components;
-use crate::os::{net, tasks};
-use crate::telemetry::redaction::RedactSecrets;
-use crate::web::api::{self, RequestSender};
-use crate::web::endpoint::Endpoint;
-use crate::web::response::json_response;
 
 /// The maximum number of connections to the control socket, and separately to the public socket. The limit keeps local
 /// users from using up the node's file descriptors.

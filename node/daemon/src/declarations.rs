@@ -3,17 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
+use imirror_cluster::declarations::Declarations;
+use imirror_cluster::queries::PeerQuery;
 use imirror_protocol::MemberStatus;
+use imirror_telemetry::status::{DeclarationResult, DeclaredOutage};
 use serde::{Deserialize, Serialize};
 
 use super::Components;
-use crate::cluster::declarations::Declarations;
-use crate::cluster::queries::PeerQuery;
-use crate::fault::Fault;
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
 use crate::statistics::member_name;
-use crate::telemetry::status::{DeclarationResult, DeclaredOutage};
 
 const FILE_NAME: &str = "declarations";
 

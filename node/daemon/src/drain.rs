@@ -12,22 +12,21 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_cluster::description::is_shared_with_peers;
+use imirror_cluster::queries::{PeerQuery, StatusReportResponse};
+use imirror_cluster::site::Site;
+use imirror_content::KeyHash;
+use imirror_fetch::ActiveDownloads;
 use imirror_protocol::NodeId;
+use imirror_store::{CacheEntry, Store};
+use imirror_telemetry::status::{DownloadProgress, DrainProgress};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-
-use crate::cluster::description::is_shared_with_peers;
-use crate::cluster::queries::{PeerQuery, StatusReportResponse};
-use crate::cluster::site::Site;
-use crate::content::KeyHash;
-use crate::fault::Fault;
-use crate::fetch::ActiveDownloads;
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
-use crate::store::{CacheEntry, Store};
-use crate::telemetry::status::{DownloadProgress, DrainProgress};
 
 /// The maximum number of cached objects that a draining node asks its peers to copy at the same time.
 const CONCURRENT_HANDOVERS_MAX: usize = 32;

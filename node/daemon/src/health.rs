@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::Url;
+use imirror_proxy::privacy::without_path;
+use imirror_telemetry::status::{ClientError, ClientNote, Health, SettingsStatus};
+
 use super::Components;
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::proxy::privacy::without_path;
-use crate::telemetry::status::{ClientError, ClientNote, Health, SettingsStatus};
 
 /// If this many clients fail at the same server, an outdated source is no longer the likely cause. One machine can
 /// count twice, with its IPv4 and its IPv6 address.

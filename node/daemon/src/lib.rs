@@ -1,5 +1,6 @@
-//! The daemon. This is the only module that knows all components. It wires them together, owns their tasks and shuts
-//! them down in order.
+//! The daemon. This is the only crate that knows all components. It wires them together, owns their tasks and shuts
+//! them down in order. `search/`, `squid/` and `statistics/` are the services that span several of them.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 mod components;
 mod connection_tests;
@@ -11,9 +12,12 @@ mod operations;
 mod peers;
 mod role;
 mod sampling;
+mod search;
 mod service;
 mod site_rules;
+pub mod squid;
 mod state_dir;
+mod statistics;
 #[cfg(test)]
 mod tests;
 mod twins;
@@ -26,13 +30,13 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future::OptionFuture;
+use imirror_base::config::{Config, LoadedConfig};
+use imirror_base::os::{net, tasks};
+use imirror_server::front::CentralProxyFrontEnd;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
-use crate::config::{Config, LoadedConfig};
-use crate::os::{net, tasks};
-use crate::server::front::CentralProxyFrontEnd;
 use crate::squid::responder;
 use components::Components;
 use control::SocketKind;

@@ -5,26 +5,26 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-
-use super::Components;
-use crate::cluster::site_keys::SiteSigningKeys;
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
-use crate::squid::store_id;
-use crate::store::VerifyReport;
-use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
-use crate::telemetry::metrics;
-use crate::telemetry::redaction::RedactSecrets;
-use crate::telemetry::status::{
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_cluster::site_keys::SiteSigningKeys;
+use imirror_content::Url;
+use imirror_store::VerifyReport;
+use imirror_telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
+use imirror_telemetry::metrics;
+use imirror_telemetry::redaction::RedactSecrets;
+use imirror_telemetry::status::{
     self, Audience, CacheUsage, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing,
     Health, NodeIdentity, PopularPackage, PurgeSummary, RemovedClient, RemovedNode, RepositoryStatus, Status,
     UrlLookupResult, WhyCommandResult,
 };
-use crate::web::backend::{NodeQueries, OperatorCommands};
-use crate::web::events::EventBroadcaster;
-use crate::web::viewer::Visibility;
+use imirror_web::backend::{NodeQueries, OperatorCommands};
+use imirror_web::events::EventBroadcaster;
+use imirror_web::viewer::Visibility;
+
+use super::Components;
+use crate::squid::store_id;
 
 /// When clients were refused, the node suggests a `[clients] allow` line that would admit them. At most this many
 /// client addresses are added to that line.

@@ -4,32 +4,31 @@
 use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
+use imirror_base::config::Role;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::load::CpuLoad;
+use imirror_cluster::description::is_shared_with_peers;
+use imirror_cluster::links::PeerStream;
+use imirror_cluster::queries::PeerQuery;
+use imirror_cluster::site::{LoadAndCacheUsage, PeerPurgeRequest, SiteCallbacks};
+use imirror_content::family::ContentClass;
+use imirror_content::repository::{MetadataGenerations, Standing};
+use imirror_content::{KeyHash, Url};
+use imirror_fetch::{PeerFetcher, Purger};
+use imirror_prefetch::ProtectedFiles;
 use imirror_protocol::NodeId;
+use imirror_server::detour::serve_detour;
+use imirror_server::peer::PeerTransferService;
+use imirror_store::{CacheEntry, Store, StoreObserver};
+use imirror_telemetry::Telemetry;
+use imirror_telemetry::status::PeerStatusReport;
+use imirror_upstream::HttpTransport;
+use imirror_web::backend::NodeQueries;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::Components;
 use super::drain::DrainState;
-use crate::cluster;
-use crate::cluster::description::is_shared_with_peers;
-use crate::cluster::links::PeerStream;
-use crate::cluster::queries::PeerQuery;
-use crate::cluster::site::{LoadAndCacheUsage, PeerPurgeRequest, SiteCallbacks};
-use crate::config::Role;
-use crate::content::{KeyHash, Url};
-use crate::family::ContentClass;
-use crate::fetch::{PeerFetcher, Purger};
-use crate::os::clock::Timestamp;
-use crate::os::load::CpuLoad;
-use crate::prefetch::ProtectedFiles;
-use crate::repository::{MetadataGenerations, Standing};
-use crate::server::detour::serve_detour;
-use crate::server::peer::PeerTransferService;
-use crate::store::{CacheEntry, Store, StoreObserver};
-use crate::telemetry::Telemetry;
-use crate::telemetry::status::PeerStatusReport;
-use crate::upstream::HttpTransport;
-use crate::web::backend::NodeQueries;
 
 /// Implements the `SiteCallbacks` callbacks through which the cluster serves, copies and purges this node's objects.
 pub(super) struct ClusterCallbacks {
@@ -185,7 +184,7 @@ impl Components {
 /// Tells the peers when this node caches or removes an object. Also tells the store whether peers have copies of an
 /// object, which affects the order of eviction.
 pub(super) struct StoreWatcher {
-    pub(super) site: cluster::site::Site,
+    pub(super) site: imirror_cluster::site::Site,
     pub(super) generations: Arc<MetadataGenerations>,
     pub(super) drain: DrainState,
     pub(super) protected: Arc<ProtectedFiles>,

@@ -5,19 +5,19 @@
 //! 1. `config/load.rs` lowers the defaults, and this module turns the role into ordinary settings such as trust and the
 //!    upload limit. The modules that handle requests do not know the role. `cli/install/workstation.rs` sets up the
 //!    machine's package managers.
-//! 2. Peers may supply only content with a known digest, which `snapshots/indexes/mod.rs` looks up if the package
+//! 2. Peers may supply only content with a known digest, which `snapshots/src/indexes/mod.rs` looks up if the package
 //!    manager has not requested the index.
 //! 3. `protocol/src/cluster/workstations.rs` decides which server downloads for a workstation, and
-//!    `server/workstation_requests.rs` what that server accepts.
+//!    `server/src/workstation_requests.rs` what that server accepts.
 //! 4. Servers watch each other with SWIM's probes and gossip. A pair of nodes that includes a workstation uses neither,
 //!    so that an idle machine can sleep. `protocol/src/cluster/presence.rs` pings such peers when a download begins,
-//!    and `cluster/site/roaming.rs` reports suspensions and new networks.
+//!    and `cluster/src/site/roaming.rs` reports suspensions and new networks.
 
 use std::time::Duration;
 
-use crate::cluster::site::NetworkSettings;
-use crate::config::Config;
-use crate::server::peer::TransferLimits;
+use imirror_base::config::Config;
+use imirror_cluster::site::NetworkSettings;
+use imirror_server::peer::TransferLimits;
 
 /// The components' settings that depend on the `role` key.
 pub(super) struct RoleSettings {

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_web::api;
+use imirror_web::backend::NodeQueries;
 use tokio::sync::watch;
 
 use super::Components;
-use crate::fault::{Cause, Fault};
-use crate::web::api;
-use crate::web::backend::NodeQueries;
 
 /// The interval at which the traffic counters are sampled, which is also the update interval of the web UI.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,13 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use imirror_common::site_key::SiteKey;
+use imirror_store::StoreUsage;
+use imirror_web::setup;
 use sd_notify::NotifyState;
 use tokio::time::Instant;
-
-use imirror_common::site_key::SiteKey;
-
-use crate::store::StoreUsage;
-use crate::web::setup;
 
 /// The minimum interval between updates of the status line that `systemctl status` shows. The line is sent only when it
 /// has changed.

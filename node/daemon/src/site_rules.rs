@@ -6,17 +6,17 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::config::SiteSettings;
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
+use imirror_cluster::queries::PeerQuery;
+use imirror_content::rules::access::MissingRestriction;
 use imirror_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::Components;
-use crate::cluster::queries::PeerQuery;
-use crate::config::SiteSettings;
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
-use crate::rules::access::MissingRestriction;
 
 const FILE_NAME: &str = "missing-restrictions";
 

@@ -4,11 +4,10 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use imirror_base::os::data_dirs::{STATE_FILE_NAMES, STATE_MARKER_NAME};
+use imirror_cluster::identity::{has_node_key, write_private_file};
+use imirror_cluster::site_keys::has_saved_key_of;
 use imirror_protocol::token::Token;
-
-use crate::cluster::identity::{has_node_key, write_private_file};
-use crate::cluster::site_keys::has_saved_key_of;
-use crate::os::data_dirs::{STATE_FILE_NAMES, STATE_MARKER_NAME};
 
 /// Marks `dir` as a node's. Fails if no node has used it, and it has a file with a name that a node writes, such as
 /// `history`.
@@ -51,8 +50,8 @@ fn has_only_addresses(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::identity::Identity;
-    use crate::cluster::site_keys::SiteSigningKeys;
+    use imirror_cluster::identity::Identity;
+    use imirror_cluster::site_keys::SiteSigningKeys;
 
     #[test]
     fn state_files_are_accepted_only_from_a_node_or_a_join() {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use imirror_base::os::tasks;
+use imirror_cluster::identity::Identity;
+use imirror_telemetry::status::{TwinEncounter, TwinOutcome};
 use tokio::sync::watch;
 
 use super::Components;
-use crate::cluster::identity::Identity;
-use crate::os::tasks;
-use crate::telemetry::status::{TwinEncounter, TwinOutcome};
 
 /// The minimum interval between two changes of identity. A faulty peer can make a node appear to have a twin, and must
 /// not be able to keep the node from working.

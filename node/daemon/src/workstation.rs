@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use imirror_base::os::tasks;
+
 use super::Components;
-use crate::os::tasks;
 
 /// The nice value of a workstation's node. Linux derives the disk priority from it too. The value is moderate, because
 /// the user's own package manager waits for the node.

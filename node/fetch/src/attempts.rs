@@ -13,6 +13,8 @@ use futures_util::future::{Either, select};
 use imirror_protocol::download::{
     AttemptDecision, AttemptId, AttemptVerdict, Attempts, Progress, Standing, WaitingClient,
 };
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{Requester, UnadmittedRequester};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -20,8 +22,6 @@ use super::mirror_order::MirrorOrder;
 use super::pending::{PendingFetches, SharedFetch};
 use super::waiters::{FetchWork, Job, OutcomeFuture, SharedAttempts, Waiter};
 use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey};
-use crate::telemetry::Telemetry;
-use crate::upstream::{Requester, UnadmittedRequester};
 
 /// How often the decision is repeated while requests have joined a fetch.
 const DECISION_INTERVAL: Duration = Duration::from_millis(100);

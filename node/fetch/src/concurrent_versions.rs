@@ -7,15 +7,16 @@
 
 use std::sync::Arc;
 
+use imirror_content::rules::version::{FileVersion, VersionOrder};
+use imirror_content::{KeyHash, Url};
+use imirror_store::Store;
+
 use super::mirror_order::MirrorOrder;
 use super::start::DownloadStarter;
 use super::{ActiveDownloads, Download, DownloadParameters, FetchOutcome, FetchRequest, NodeHandles};
-use crate::content::{KeyHash, Url};
-use crate::rules::version::{FileVersion, VersionOrder};
-use crate::store::Store;
 
 /// Decides which of the running downloads of a file a fetch joins or displaces.
-pub(crate) struct ConcurrentVersions {
+pub struct ConcurrentVersions {
     store: Store,
     downloads: ActiveDownloads,
     mirror_order: Arc<MirrorOrder>,
@@ -37,7 +38,7 @@ impl ConcurrentVersions {
     }
 
     /// Returns the running download that `fetch` may share without depending on another client's mirror.
-    pub(crate) fn find_running_download(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
+    pub fn find_running_download(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let download = self.downloads.find_joinable(&fetch.key);
         // A lagging mirror's top-level metadata would also hide an update from the clients of the repository's name.
         let prefers_one_mirror = fetch.named_mirror.is_some() || fetch.conditions.is_top_level;

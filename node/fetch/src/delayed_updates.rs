@@ -4,10 +4,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::KeyHash;
 use quick_cache::sync::Cache;
-
-use crate::content::KeyHash;
-use crate::os::clock::Timestamp;
 
 /// Maximum number of files for which the node records when it began to serve the cached version instead of upstream's
 /// different version. If a record is evicted, the time limit for that file starts again.
@@ -15,7 +14,7 @@ const DELAYED_UPDATES_MAX: usize = 4096;
 
 /// The reason why upstream's version of a file is not served yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum UpdateDelayReason {
+pub enum UpdateDelayReason {
     /// Upstream's version is older than the cached version, because a mirror lags or upstream has rolled back.
     Older,
     /// A web page was sent instead of the file, perhaps by a captive portal.
@@ -27,7 +26,7 @@ pub(crate) enum UpdateDelayReason {
 
 impl UpdateDelayReason {
     /// Returns how long the node may, for this reason, keep serving its cached version instead of upstream's version.
-    pub(crate) fn longest_delay(self) -> Duration {
+    pub fn longest_delay(self) -> Duration {
         match self {
             Self::Older | Self::WebPage => Duration::from_secs(5 * 60),
             Self::OwnServerWebPage => Duration::from_secs(20),
@@ -37,7 +36,7 @@ impl UpdateDelayReason {
 
 /// Records, for each file, since when the node has been serving its cached version although upstream has a different
 /// version.
-pub(crate) struct DelayedUpdates {
+pub struct DelayedUpdates {
     started_at: Cache<(KeyHash, UpdateDelayReason), Timestamp>,
     /// When each address last got the cached version of a file instead of upstream's.
     affected_clients: Cache<(KeyHash, IpAddr), Timestamp>,
@@ -66,12 +65,12 @@ impl DelayedUpdates {
     }
 
     /// Records that `client` has got the cached version instead of upstream's.
-    pub(crate) fn record_affected_client(&self, key: KeyHash, client: IpAddr, now: Timestamp) {
+    pub fn record_affected_client(&self, key: KeyHash, client: IpAddr, now: Timestamp) {
         self.affected_clients.insert((key, client), now);
     }
 
     /// Returns whether `client` has got the cached version instead of upstream's since its last revalidation.
-    pub(crate) fn has_affected_client(&self, key: KeyHash, client: IpAddr, confirmed_at: Timestamp) -> bool {
+    pub fn has_affected_client(&self, key: KeyHash, client: IpAddr, confirmed_at: Timestamp) -> bool {
         self.affected_clients.get(&(key, client)).is_some_and(|at| at >= confirmed_at)
     }
 }

@@ -7,8 +7,20 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use http::header::USER_AGENT;
+use imirror_base::fault::Fault;
+use imirror_base::os::tasks;
+use imirror_cluster::description::{ObjectMetadata, decode_object_metadata};
+use imirror_content::family::{
+    ContentClass, DigestOrigin, VersionSelector, classify_url, package_manager_for_user_agent,
+};
+use imirror_content::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl};
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::{FetchConditions, FetchPlan, FetchPurpose};
+use imirror_content::{Digest, KeyHash, Url};
 use imirror_protocol::download::timeouts;
 use imirror_protocol::transfer::DelegatedDownload;
+use imirror_store::{Blob, CacheEntry, ObjectId, Store};
+use imirror_upstream::{Requester, UnadmittedRequester, UplinkChecks};
 use tokio::time::timeout;
 
 use super::attempts::join_pending_fetch_for_peer;
@@ -19,16 +31,6 @@ use super::pending::PendingFetches;
 use super::planner::FetchPlanner;
 use super::stored::StoredCopies;
 use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, PeerReader, SharedFetchKey};
-use crate::cluster::description::{ObjectMetadata, decode_object_metadata};
-use crate::content::{Digest, KeyHash, Url};
-use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url, package_manager_for_user_agent};
-use crate::fault::Fault;
-use crate::os::tasks;
-use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::rules::packages::RequestDirectives;
-use crate::rules::{FetchConditions, FetchPlan, FetchPurpose};
-use crate::store::{Blob, CacheEntry, ObjectId, Store};
-use crate::upstream::{Requester, UnadmittedRequester, UplinkChecks};
 
 /// A peer waits only briefly for a response, and so examines a larger file itself.
 const EXAMINED_FOR_PEER_BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -41,7 +43,7 @@ pub enum ContentForPeer {
 }
 
 /// Supplies the content for the peers' requests.
-pub(crate) struct PeerSupplier {
+pub struct PeerSupplier {
     store: Store,
     uplink_checks: Arc<UplinkChecks>,
     repos: Arc<KnownRepositories>,
@@ -82,7 +84,7 @@ impl PeerSupplier {
     ///
     /// # Errors
     /// Fails if the cached object cannot be read.
-    pub(crate) async fn find_content_for_peer(
+    pub async fn find_content_for_peer(
         &self,
         key: &KeyHash,
         known_object: Option<ObjectId>,
@@ -197,7 +199,7 @@ impl PeerSupplier {
     ///
     /// # Errors
     /// Fails if the cached object cannot be read.
-    pub(crate) async fn fetch_for_other_zone(
+    pub async fn fetch_for_other_zone(
         &self,
         key: &KeyHash,
         delegation: &DelegatedDownload,
@@ -230,7 +232,7 @@ impl PeerSupplier {
 
     /// Returns `content`, unless it is cached and lacks `digest`. Computes the real digest once the file is complete, so
     /// that requests for other mirrors find the file too.
-    pub(crate) async fn compute_and_compare_digest(&self, content: ContentForPeer, digest: &Digest) -> ContentForPeer {
+    pub async fn compute_and_compare_digest(&self, content: ContentForPeer, digest: &Digest) -> ContentForPeer {
         let algorithm = digest.algorithm();
         match content {
             ContentForPeer::Stored(entry, blob) => match self.store.entry_with_digest(&entry, algorithm).await {

@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use imirror_base::config::{self, AllowedDestination, FreshnessWindow, NonRepositoryContentPolicy};
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_cluster::site::Site;
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::access::AccessRules;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_store::Store;
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{ListenAddress, UpstreamComponents};
+
 use super::pending::PendingFetches;
 use super::{ActiveDownloads, ChecksumMismatches, DelayedUpdates, FetchOutcome};
-use crate::cluster::site::Site;
-use crate::config::{self, AllowedDestination, FreshnessWindow, NonRepositoryContentPolicy};
-use crate::fault::Fault;
-use crate::os::clock::Clock;
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules::access::AccessRules;
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::store::Store;
-use crate::telemetry::Telemetry;
-use crate::upstream::{ListenAddress, UpstreamComponents};
 
 /// Settings for fetching and serving content.
 #[derive(Debug, Clone)]
@@ -41,18 +42,18 @@ pub struct NodeHandles {
     pub generations: Arc<MetadataGenerations>,
     pub telemetry: Arc<Telemetry>,
     pub clock: Clock,
-    pub(crate) downloads: ActiveDownloads,
+    pub downloads: ActiveDownloads,
     pub(super) pending: PendingFetches<FetchOutcome>,
-    pub(crate) checksum_mismatches: Arc<ChecksumMismatches>,
-    pub(crate) delayed_updates: Arc<DelayedUpdates>,
-    pub(crate) hops: Arc<NodeHeaderIdentity>,
+    pub checksum_mismatches: Arc<ChecksumMismatches>,
+    pub delayed_updates: Arc<DelayedUpdates>,
+    pub hops: Arc<NodeHeaderIdentity>,
 }
 
 impl NodeHandles {
     /// # Errors
     /// Fails if the node's name is not a valid header value.
     #[allow(clippy::too_many_arguments)] // Each argument has a type of its own.
-    pub(crate) fn new(
+    pub fn new(
         options: FetchOptions,
         store: Store,
         upstream: UpstreamComponents,

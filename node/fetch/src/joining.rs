@@ -11,7 +11,10 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either, FusedFuture, select};
+use imirror_base::os::{tasks, turns};
 use imirror_protocol::download::{Standing, timeouts};
+use imirror_store::Store;
+use imirror_upstream::HostHealth;
 use tokio::time::timeout;
 
 use super::attempts::AttemptStarter;
@@ -27,12 +30,9 @@ use super::waiters::FetchWork;
 use super::{
     ActiveDownloads, CachingPolicy, Download, FetchOutcome, FetchRequest, NodeHandles, SharedFetchKey, SharedOutcome,
 };
-use crate::os::{tasks, turns};
-use crate::store::Store;
-use crate::upstream::HostHealth;
 
 /// Fetches repository content once for all concurrent requests.
-pub(crate) struct Fetcher {
+pub struct Fetcher {
     store: Store,
     host_health: Arc<HostHealth>,
     downloads: ActiveDownloads,
@@ -78,7 +78,7 @@ impl Fetcher {
 
     /// Fetches repository content, or joins a pending fetch of the same content.
     /// Top-level metadata must go through `RepositorySnapshots::fetch` instead.
-    pub(crate) async fn fetch(self: &Arc<Self>, fetch: FetchRequest) -> SharedOutcome {
+    pub async fn fetch(self: &Arc<Self>, fetch: FetchRequest) -> SharedOutcome {
         let fetcher = self.clone();
         let attempt = move |mut request| {
             let fetcher = fetcher.clone();
@@ -89,7 +89,7 @@ impl Fetcher {
 
     /// Joins the pending fetch or the running download of the same content, or else calls `work`, which performs
     /// one attempt. If an older version is cached and upstream stays silent, the outcome is [`FetchOutcome::Stale`].
-    pub(crate) async fn share_fetch(
+    pub async fn share_fetch(
         self: &Arc<Self>,
         fetch: &FetchRequest,
         work: impl Fn(FetchRequest) -> BoxFuture<'static, FetchOutcome> + Send + Sync + 'static,
@@ -257,7 +257,7 @@ impl Fetcher {
     }
 
     /// Joins the pending fetch for `key`, or else registers `fetch` under that key.
-    pub(crate) fn join_pending(&self, key: SharedFetchKey, fetch: &FetchRequest) -> SharedFetch<FetchOutcome> {
+    pub fn join_pending(&self, key: SharedFetchKey, fetch: &FetchRequest) -> SharedFetch<FetchOutcome> {
         self.pending.join(key, fetch)
     }
 

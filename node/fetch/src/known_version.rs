@@ -10,26 +10,28 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::header::{CONTENT_LENGTH, ETAG, IF_MODIFIED_SINCE};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_base::os::tasks;
+use imirror_cluster::site::Site;
+use imirror_cluster::transfer::KnownContentHashes;
+use imirror_content::Url;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::supplier::{SUPPLIER_HEADER, find_supplier};
+use imirror_content::rules::version::{
+    add_etags, conditional_headers, has_reliable_etag, not_modified_confirms_cached_response,
+};
+use imirror_content::rules::{CachedResponseHead, packages};
 use imirror_protocol::NodeId;
 use imirror_protocol::download::timeouts;
+use imirror_store::ObjectId;
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{UpstreamBody, UpstreamClient, UpstreamResponse};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use super::offer::AcceptedOffer;
 use super::peers::PeerFetcher;
 use super::{FetchRequest, NodeHandles};
-use crate::cluster::site::Site;
-use crate::cluster::transfer::KnownContentHashes;
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::os::tasks;
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::supplier::{SUPPLIER_HEADER, find_supplier};
-use crate::rules::version::{add_etags, conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
-use crate::rules::{CachedResponseHead, packages};
-use crate::store::ObjectId;
-use crate::telemetry::Telemetry;
-use crate::upstream::{UpstreamBody, UpstreamClient, UpstreamResponse};
 
 /// Smaller top-level metadata is not worth a query to the servers at each revalidation.
 const SHARED_METADATA_BYTES_MIN: u64 = 1 << 20;

@@ -2,16 +2,16 @@
 
 use http::header::{ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName};
+use imirror_cluster::site::{DownloadLease, RevalidationLease};
 use imirror_protocol as protocol;
 use tokio::sync::watch;
 
 use super::{FetchOutcome, FetchRequest};
-use crate::cluster::site::{DownloadLease, RevalidationLease};
 
 /// The leases that last for a whole fetch, and make other nodes wait for its result. The lease for an ordinary download
 /// is in the fetch's [`Sources`](super::Sources) instead, and passes to the download.
 #[derive(Default)]
-pub(crate) struct UpstreamAccessLeases {
+pub struct UpstreamAccessLeases {
     /// The lease to download new top-level metadata. Other downloads hold their lease themselves.
     download_lease: Option<DownloadLease>,
     /// The lease to revalidate the content with upstream.
@@ -40,7 +40,7 @@ impl UpstreamAccessLeases {
 
     /// Reports upstream's current version of the file to the other nodes, if this node was chosen to revalidate the
     /// file for all of them.
-    pub(crate) fn report_revalidated_version(&mut self, fetch: &FetchRequest, outcome: &FetchOutcome) {
+    pub fn report_revalidated_version(&mut self, fetch: &FetchRequest, outcome: &FetchOutcome) {
         let version = match (outcome, &fetch.cached) {
             (FetchOutcome::Revalidated, Some(entry)) | (FetchOutcome::Replaced(entry), _) => {
                 version_id_from_validators(&entry.head.headers)
@@ -58,7 +58,7 @@ impl UpstreamAccessLeases {
 
 /// Derives a version ID from upstream's `ETag` and `Last-Modified`, so that all nodes compute the same ID. Returns
 /// `None` if there are no validators.
-pub(crate) fn version_id_from_validators(headers: &HeaderMap) -> Option<protocol::ObjectVersion> {
+pub fn version_id_from_validators(headers: &HeaderMap) -> Option<protocol::ObjectVersion> {
     let value = |name: HeaderName| headers.get(name).map_or(&b""[..], |value| value.as_bytes());
     let etag = value(ETAG);
     let date = value(LAST_MODIFIED);

@@ -4,7 +4,7 @@
 //!
 //! A *fetch* is the search for a peer or mirror that has a file. It ends with a response, which may start a download.
 //!
-//! This module returns a new version of top-level metadata (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`,
+//! This crate returns a new version of top-level metadata (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`,
 //! and the caller decides when to serve it.
 //!
 //! # The sharing rule
@@ -12,7 +12,7 @@
 //! Clients share a download, but not its faults.
 //!
 //! 1. With a digest, all requests for a file share one fetch. Without one, only requests for the same mirror do
-//!    (`fetch/joining.rs`). A hook's request for metadata shares only a download of the version that it was offered.
+//!    (`joining.rs`). A hook's request for metadata shares only a download of the version that it was offered.
 //! 2. A request waits for its own mirror as long as its client does. Everything else, such as a peer or an index, has
 //!    one deadline (`protocol/src/download/timeouts.rs`). Digests and keyrings are never skipped.
 //! 3. Each further request to a mirror stands for one that a client would have sent
@@ -35,13 +35,14 @@
 //! | the stages | `SourceFetcher` runs `PeerStageRunner`, and then `MirrorFetcher` |
 //! | sharing a fetch | `AttemptStarter`, `Fetcher` |
 //! | other callers | `PeerSupplier`, `FilePrefetcher`, `Rfc9111Fetcher` |
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 mod attempts;
 mod concurrent_versions;
 mod delayed_updates;
 mod download;
 #[cfg(debug_assertions)]
-pub(crate) mod fixtures;
+pub mod fixtures;
 mod for_peers;
 mod handles;
 mod integrity;
@@ -76,39 +77,37 @@ mod zones;
 
 use std::sync::Arc;
 
-pub(crate) use concurrent_versions::ConcurrentVersions;
-pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
-pub(crate) use download::{ABANDONED_TRANSFER_TIME_MAX, is_caching_failure};
+pub use concurrent_versions::ConcurrentVersions;
+pub use delayed_updates::{DelayedUpdates, UpdateDelayReason};
 pub use download::{
-    ActiveDownloads, Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource,
-    OpenedDownload, PeerReader, PrefetchThrottle, RELAY_PIECE_BYTES, RelayFailure, Sources, WITHHELD_TAIL_BYTES,
+    ABANDONED_TRANSFER_TIME_MAX, ActiveDownloads, Destination, Download, DownloadParameters, DownloadReader,
+    DownloadSource, OpenedDownload, PeerReader, PrefetchThrottle, RELAY_PIECE_BYTES, RelayFailure, is_caching_failure,
 };
-pub use for_peers::ContentForPeer;
-pub(crate) use for_peers::PeerSupplier;
+pub(crate) use download::{DownloadOptions, Sources};
+pub use for_peers::{ContentForPeer, PeerSupplier};
 pub use handles::{FetchOptions, NodeHandles};
-pub(crate) use integrity::IntegrityChecker;
-pub(crate) use joining::Fetcher;
-pub(crate) use leases::version_id_from_validators;
-pub(crate) use mirror_client::listed_version::find_listed_version;
-pub(crate) use mirror_client::{MirrorClient, read_small_response};
-pub(crate) use mirror_order::MirrorOrder;
-pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};
-pub(crate) use miss::SourceFetcher;
-pub(crate) use offer::AcceptedOffer;
-pub(crate) use outcome::{
-    BufferedResponse, FetchOutcome, MetadataSource, NewTopLevelMetadata, SharedOutcome, SourceOutcome,
-};
-pub(crate) use peers::PeerFetcher;
-pub(crate) use pending::SharedFetchKey;
-pub(crate) use planner::FetchPlanner;
-pub(crate) use prefetch::{FilePrefetcher, copy_into_cache, write_and_commit};
-pub(crate) use purge::Purger;
-pub(crate) use request::{CachingPolicy, FetchRequest, Rfc9111FetchState, default_request_headers, matches_digest};
-pub(crate) use response::ResponseEvaluator;
-pub(crate) use rfc9111::{Rfc9111Fetcher, Rfc9111Outcome};
-pub(crate) use silence::SilenceWatch;
-pub(crate) use start::DownloadStarter;
-pub(crate) use stored::{StoredCopies, UsableCopy, facts_of_entry, head_with_merged_etags};
+pub use integrity::IntegrityChecker;
+pub use joining::Fetcher;
+pub use leases::version_id_from_validators;
+pub use mirror_client::listed_version::find_listed_version;
+pub use mirror_client::{MirrorClient, read_small_response};
+pub use mirror_order::MirrorOrder;
+pub use mismatches::{ChecksumMismatches, FileMismatch};
+pub use miss::SourceFetcher;
+pub use offer::AcceptedOffer;
+pub use outcome::{BufferedResponse, FetchOutcome, MetadataSource, NewTopLevelMetadata, SharedOutcome, SourceOutcome};
+pub use peers::PeerFetcher;
+pub use pending::SharedFetchKey;
+pub use planner::FetchPlanner;
+pub use prefetch::{FilePrefetcher, copy_into_cache, write_and_commit};
+pub use purge::Purger;
+pub(crate) use request::matches_digest;
+pub use request::{CachingPolicy, FetchRequest, Rfc9111FetchState, default_request_headers};
+pub use response::ResponseEvaluator;
+pub use rfc9111::{Rfc9111Fetcher, Rfc9111Outcome};
+pub use silence::SilenceWatch;
+pub use start::DownloadStarter;
+pub use stored::{StoredCopies, UsableCopy, facts_of_entry, head_with_merged_etags};
 
 use attempts::AttemptStarter;
 use known_version::KnownVersionFetcher;
@@ -121,22 +120,22 @@ use zones::ZoneFetcher;
 /// The components that other modules use. A constructor clones the ones that it needs, and nothing keeps the whole set.
 #[derive(Clone)]
 pub struct FetchComponents {
-    pub(crate) planner: Arc<FetchPlanner>,
-    pub(crate) copies: Arc<StoredCopies>,
-    pub(crate) integrity: Arc<IntegrityChecker>,
-    pub(crate) purger: Arc<Purger>,
-    pub(crate) mirror_order: Arc<MirrorOrder>,
-    pub(crate) silence: Arc<SilenceWatch>,
-    pub(crate) starter: Arc<DownloadStarter>,
-    pub(crate) concurrent_versions: Arc<ConcurrentVersions>,
-    pub(crate) peers: Arc<PeerFetcher>,
-    pub(crate) mirror_client: Arc<MirrorClient>,
-    pub(crate) evaluator: Arc<ResponseEvaluator>,
-    pub(crate) source_fetcher: Arc<SourceFetcher>,
-    pub(crate) fetcher: Arc<Fetcher>,
-    pub(crate) supplier: Arc<PeerSupplier>,
-    pub(crate) file_prefetcher: Arc<FilePrefetcher>,
-    pub(crate) rfc9111: Arc<Rfc9111Fetcher>,
+    pub planner: Arc<FetchPlanner>,
+    pub copies: Arc<StoredCopies>,
+    pub integrity: Arc<IntegrityChecker>,
+    pub purger: Arc<Purger>,
+    pub mirror_order: Arc<MirrorOrder>,
+    pub silence: Arc<SilenceWatch>,
+    pub starter: Arc<DownloadStarter>,
+    pub concurrent_versions: Arc<ConcurrentVersions>,
+    pub peers: Arc<PeerFetcher>,
+    pub mirror_client: Arc<MirrorClient>,
+    pub evaluator: Arc<ResponseEvaluator>,
+    pub source_fetcher: Arc<SourceFetcher>,
+    pub fetcher: Arc<Fetcher>,
+    pub supplier: Arc<PeerSupplier>,
+    pub file_prefetcher: Arc<FilePrefetcher>,
+    pub rfc9111: Arc<Rfc9111Fetcher>,
     #[cfg(test)]
     revalidator: Arc<Revalidator>,
 }

@@ -9,24 +9,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::family::{ContentClass, classify_url, signed_package};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::supplier::find_supplier;
+use imirror_content::{Digest, Url};
 use imirror_protocol::download::timeouts;
+use imirror_store::{CacheEntry, Store};
+use imirror_telemetry::status::MirrorWeakness::SingleRange;
+use imirror_upstream::{HostHealth, Routes, UplinkChecks, UpstreamClient};
 
 use super::{ChecksumMismatches, FetchRequest, NodeHandles};
-use crate::content::{Digest, Url};
-use crate::family::{ContentClass, classify_url, signed_package};
-use crate::fault::{Cause, Fault};
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules::supplier::find_supplier;
-use crate::store::{CacheEntry, Store};
-use crate::telemetry::status::MirrorWeakness::SingleRange;
-use crate::upstream::{HostHealth, Routes, UplinkChecks, UpstreamClient};
 
 /// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
 const MIRRORS_TRIED_MAX: usize = 6;
 
 /// Ranks the mirrors of a fetch. Ranking can start a background probe of a silent mirror, through
 /// [`UplinkChecks::should_avoid_silent_mirror`].
-pub(crate) struct MirrorOrder {
+pub struct MirrorOrder {
     store: Store,
     routes: Arc<Routes>,
     host_health: Arc<HostHealth>,
@@ -95,7 +95,7 @@ impl MirrorOrder {
 
     /// Returns `sources` followed by the other known mirrors of the same repository. No client has named those for this
     /// file, so they are admitted like the node's own work. Plain HTTP would reveal the name of a file that HTTPS hides.
-    pub(crate) fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
+    pub fn append_known_mirrors(&self, url: &Url, mut sources: Vec<Url>) -> Vec<Url> {
         let needs_https = sources.iter().all(Url::is_https);
         for other in self.generations.urls_on_other_mirrors(url) {
             if (other.is_https() || !needs_https)
@@ -140,7 +140,7 @@ impl MirrorOrder {
 
     /// Returns whether `mirror` has sent wrong content for `digest`, or its host has recently contradicted its
     /// repository's metadata.
-    pub(crate) fn has_sent_wrong_content(&self, mirror: &Url, digest: Option<&Digest>) -> bool {
+    pub fn has_sent_wrong_content(&self, mirror: &Url, digest: Option<&Digest>) -> bool {
         self.host_health.has_host_sent_wrong_content(mirror)
             || digest.is_some_and(|digest| self.checksum_mismatches.has_mirror_failed(mirror, digest))
     }

@@ -8,7 +8,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::hedge::HedgedAttempts;
+use imirror_content::Url;
+use imirror_content::family::ContentClass;
+use imirror_content::rules::cross_server;
 use imirror_protocol::download::timeouts;
+use imirror_store::Store;
+use imirror_upstream::HostHealth;
 
 use super::mirror_client::first_byte::fetch_until_first_byte;
 use super::mirror_client::race::MirrorRace;
@@ -17,14 +25,6 @@ use super::mirror_order::MirrorOrder;
 use super::response::{MirrorResults, ResponseEvaluator};
 use super::zones::ZoneFetcher;
 use super::{Download, FetchOutcome, FetchRequest, NodeHandles, SourceOutcome, Sources};
-use crate::content::Url;
-use crate::family::ContentClass;
-use crate::fault::Fault;
-use crate::os::clock::Clock;
-use crate::os::hedge::HedgedAttempts;
-use crate::rules::cross_server;
-use crate::store::Store;
-use crate::upstream::HostHealth;
 
 /// How often the download lease is renewed while a request waits for a connection to its mirror.
 const QUEUED_LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);

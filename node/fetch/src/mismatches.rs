@@ -1,21 +1,20 @@
 //! Remembers content that did not match its expected digest. Each record affects only requests for the same digest, so
 //! a client that invents a digest cannot harm requests for other files.
 
+use imirror_content::{Digest, KeyHash, Url};
 use quick_cache::sync::Cache;
-
-use crate::content::{Digest, KeyHash, Url};
 
 /// Maximum number of records of each kind. A forgotten mismatch is detected again by the next download.
 const RECORDS_MAX: usize = 4096;
 
 /// How far the search has got for a file that did not match the checksum in its repository's metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FileMismatch {
+pub enum FileMismatch {
     SomeMirrorsTried,
     AllMirrorsTried,
 }
 
-pub(crate) struct ChecksumMismatches {
+pub struct ChecksumMismatches {
     /// The files, by the hash of their cache URL, for which the checksum in the metadata may be outdated.
     files: Cache<(KeyHash, Digest), FileMismatch>,
     /// The hashes of the upstream URLs that have delivered wrong content for a digest.
@@ -30,7 +29,7 @@ impl ChecksumMismatches {
     }
 
     /// Returns whether the last attempt to get the file with the cache URL `url` did not match `digest`.
-    pub(crate) fn of_file(&self, url: &Url, digest: &Digest) -> Option<FileMismatch> {
+    pub fn of_file(&self, url: &Url, digest: &Digest) -> Option<FileMismatch> {
         self.files.get(&(url.key_hash(), digest.clone()))
     }
 
@@ -38,7 +37,7 @@ impl ChecksumMismatches {
         self.files.insert((url.key_hash(), digest.clone()), mismatch);
     }
 
-    pub(crate) fn forget_file(&self, url: &Url, digest: &Digest) {
+    pub fn forget_file(&self, url: &Url, digest: &Digest) {
         self.files.remove(&(url.key_hash(), digest.clone()));
     }
 
@@ -55,7 +54,7 @@ impl ChecksumMismatches {
         self.mirrors.get(&(mirror.key_hash(), digest.clone())).is_some()
     }
 
-    pub(crate) fn has_digest_failed(&self, digest: &Digest) -> bool {
+    pub fn has_digest_failed(&self, digest: &Digest) -> bool {
         self.digests.get(digest).is_some()
     }
 }

@@ -2,21 +2,21 @@
 //! already running takes even fewer claims from further peers (`download/continuation.rs`).
 //!
 //! A workstation cannot verify a peer's role, and trusts no peer. Besides this module, two checks enforce that:
-//! `protocol/src/cluster/dispatch.rs` and `cluster/queries.rs` filter messages and queries, and
-//! `fetch/download/open.rs` protects each client according to the download's least trusted source, its `Provenance`.
+//! `protocol/src/cluster/dispatch.rs` and `cluster/src/queries.rs` filter messages and queries, and
+//! `download/open.rs` protects each client according to the download's least trusted source, its `Provenance`.
 
 use http::{HeaderMap, StatusCode};
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::source::PeerObjectInfo;
+use imirror_content::family::{ContentClass, DigestOrigin, ExpectedContent};
+use imirror_content::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
+use imirror_content::rules::supplier::find_supplier;
+use imirror_content::rules::{CachedResponseHead, FileVersion, Provenance, cross_server};
+use imirror_content::{Algorithm, Digest, KeyHash};
+use imirror_store::ObjectId;
 
 use super::FetchRequest;
 use super::download::{facts_of_offer, provenance_of};
-use crate::cluster::source::PeerObjectInfo;
-use crate::content::{Algorithm, Digest, KeyHash};
-use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
-use crate::os::clock::Timestamp;
-use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
-use crate::rules::supplier::find_supplier;
-use crate::rules::{CachedResponseHead, FileVersion, Provenance, cross_server};
-use crate::store::ObjectId;
 
 /// If it is uncertain whether a peer has the right build of a package, the package is copied and verified before the
 /// client gets the first byte. This is the largest package, in bytes, for which that is done. Copying that much takes a
@@ -25,19 +25,19 @@ const VERIFY_BEFORE_SERVING_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The claims that count in a peer's offer.
 #[derive(Debug)]
-pub(crate) struct AcceptedOffer {
-    pub(crate) provenance: Provenance,
+pub struct AcceptedOffer {
+    pub provenance: Provenance,
     /// The status and headers for the requested URL. There are no headers if the peer is untrusted, or has obtained the
     /// file from another server.
-    pub(crate) head: CachedResponseHead,
+    pub head: CachedResponseHead,
     /// The length in bytes. See [`Provenance::has_reliable_length`].
-    pub(crate) total: Option<u64>,
+    pub total: Option<u64>,
     /// The digest that this node expects, or else the digest that a trusted peer knows.
     pub(super) digest: Option<Digest>,
     /// The BLAKE3 hash of the peer's cached copy. It reveals damage, but not forgery, because the peer chooses it.
     pub(super) object: Option<ObjectId>,
     /// When upstream last sent or confirmed the file.
-    pub(crate) confirmed_at: Timestamp,
+    pub confirmed_at: Timestamp,
     /// Whether the file is arriving from upstream.
     pub(super) is_arriving: bool,
     /// Whether upstream has just confirmed the file for this download.
@@ -48,7 +48,7 @@ pub(crate) struct AcceptedOffer {
 
 impl AcceptedOffer {
     /// Describes the peer's copy for `rules::copies`, assuming that the transfer will match its digest.
-    pub(crate) fn facts(&self) -> CopyFacts<'_> {
+    pub fn facts(&self) -> CopyFacts<'_> {
         let version = FileVersion { headers: &self.head.headers, total: self.total, digest: self.digest.as_ref() };
         CopyFacts {
             version,
@@ -162,14 +162,15 @@ fn is_worth_verifying(expected: &ExpectedContent, copy: CopyFacts<'_>) -> bool {
 mod tests {
     use std::time::Duration;
 
+    use imirror_base::os::clock::Clock;
+    use imirror_cluster::description::ObjectMetadata;
+    use imirror_content::Url;
+    use imirror_content::family::{ExpectedChecksum, classify_url};
+    use imirror_content::rules::FetchPurpose;
+
     use super::*;
-    use crate::cluster::description::ObjectMetadata;
-    use crate::content::Url;
-    use crate::family::{ExpectedChecksum, classify_url};
-    use crate::fetch::FetchPlanner;
-    use crate::fetch::fixtures::handles_caching_in;
-    use crate::os::clock::Clock;
-    use crate::rules::FetchPurpose;
+    use crate::FetchPlanner;
+    use crate::fixtures::handles_caching_in;
 
     #[tokio::test]
     async fn only_verifiable_claims_of_an_untrusted_peer_count() {

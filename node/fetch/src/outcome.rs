@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::rules::copies::UpstreamResult;
 use imirror_protocol::NodeId;
+use imirror_store::CacheEntry;
+use imirror_upstream::UpstreamResponse;
 use parking_lot::Mutex;
 
 use super::leases::UpstreamAccessLeases;
 use super::{Download, DownloadParameters};
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::rules::copies::UpstreamResult;
-use crate::store::CacheEntry;
-use crate::upstream::UpstreamResponse;
 
 /// What the peers or mirrors have delivered for a fetch.
-pub(crate) enum SourceOutcome {
+pub enum SourceOutcome {
     Final(FetchOutcome),
     /// A new version of top-level metadata has started to arrive. Only `snapshots` can decide when to serve it.
     NewTopLevel(Box<NewTopLevelMetadata>),
@@ -42,7 +42,7 @@ impl SourceOutcome {
 
 /// The result of a fetch, which all requests that share the fetch receive.
 #[derive(Clone)]
-pub(crate) enum FetchOutcome {
+pub enum FetchOutcome {
     /// The content is being downloaded.
     Downloading(Arc<Download>),
     /// Upstream or a peer has confirmed that the cached version is current.
@@ -66,7 +66,7 @@ pub(crate) enum FetchOutcome {
 
 impl FetchOutcome {
     /// Returns why upstream has not delivered `url`, or `None` if it has not failed.
-    pub(crate) fn into_fault(self, url: &Url) -> Option<Fault> {
+    pub fn into_fault(self, url: &Url) -> Option<Fault> {
         match self {
             Self::Failed(fault) | Self::Stale(fault) => Some(fault),
             Self::SmallResponse(it) => Some(Fault::from_http_status(url.authority(), it.status, &it.headers)),
@@ -76,7 +76,7 @@ impl FetchOutcome {
 
     /// Returns what upstream has shown about the stored copy that remains after the fetch. A download records any
     /// confirmation itself.
-    pub(crate) fn upstream_result(&self) -> UpstreamResult {
+    pub fn upstream_result(&self) -> UpstreamResult {
         match self {
             Self::Revalidated | Self::Replaced(_) => UpstreamResult::Confirmed,
             Self::Downloading(_)
@@ -125,7 +125,7 @@ impl FetchOutcome {
         matches!(self, Self::SmallResponse(_) | Self::Unshared(..))
     }
 
-    pub(crate) fn for_single_client(response: impl Into<Box<UpstreamResponse>>) -> Self {
+    pub fn for_single_client(response: impl Into<Box<UpstreamResponse>>) -> Self {
         let response = response.into();
         let status = response.status;
         Self::Unshared(new_take_once_cell(response), status)
@@ -133,10 +133,10 @@ impl FetchOutcome {
 }
 
 /// What one request gets from a fetch that concurrent requests can share.
-pub(crate) struct SharedOutcome<T = FetchOutcome> {
-    pub(crate) outcome: T,
+pub struct SharedOutcome<T = FetchOutcome> {
+    pub outcome: T,
     /// Whether another request has started the fetch or its download.
-    pub(crate) has_joined: bool,
+    pub has_joined: bool,
 }
 
 impl<T> SharedOutcome<T> {
@@ -157,25 +157,25 @@ pub(super) fn new_take_once_cell<T>(content: impl Into<Box<T>>) -> TakeOnce<T> {
 }
 
 /// A small response that is held in memory.
-pub(crate) struct BufferedResponse {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
-    pub(crate) via: String,
+pub struct BufferedResponse {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+    pub via: String,
 }
 
 /// Top-level metadata that has started to arrive and may replace the version that clients get.
-pub(crate) struct NewTopLevelMetadata {
-    pub(crate) download: DownloadParameters,
-    pub(crate) from: MetadataSource,
+pub struct NewTopLevelMetadata {
+    pub download: DownloadParameters,
+    pub from: MetadataSource,
     /// This node's exclusive rights to download and revalidate the metadata. They are released once the new metadata is
     /// being served or has been rejected.
-    pub(crate) lease: UpstreamAccessLeases,
+    pub lease: UpstreamAccessLeases,
 }
 
 /// The mirror or peer that sent new top-level metadata. The signature is fetched from the same source.
 #[derive(Clone)]
-pub(crate) enum MetadataSource {
+pub enum MetadataSource {
     Mirror(Url),
     Peer(NodeId),
 }

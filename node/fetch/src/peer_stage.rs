@@ -5,7 +5,14 @@
 
 use std::sync::Arc;
 
+use imirror_base::os::clock::Clock;
+use imirror_cluster::site::{RevalidationQueryOutcome, Site};
+use imirror_content::Url;
+use imirror_content::family::ContentClass;
+use imirror_content::rules::copies::{Verdict, judge};
 use imirror_protocol::{self as protocol, NodeId};
+use imirror_store::Store;
+use imirror_upstream::Timeouts;
 use tokio::time::{Instant, timeout_at};
 
 use super::download::{PeerCandidate, PeerScope, PeerStage};
@@ -21,13 +28,6 @@ use super::{
     ActiveDownloads, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, NodeHandles, SourceOutcome,
     Sources,
 };
-use crate::cluster::site::{RevalidationQueryOutcome, Site};
-use crate::content::Url;
-use crate::family::ContentClass;
-use crate::os::clock::Clock;
-use crate::rules::copies::{Verdict, judge};
-use crate::store::Store;
-use crate::upstream::Timeouts;
 
 /// How the attempt to get a file from other nodes has ended.
 pub(super) enum PeerStageResult {

@@ -8,8 +8,19 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_cluster::description::ObjectMetadata;
+use imirror_cluster::site::Site;
+use imirror_cluster::source::{PeerDownload, PeerObjectInfo};
+use imirror_cluster::transfer::KnownContentHashes;
+use imirror_content::family::{ExpectedContent, classify_url};
+use imirror_content::repository::{ExpectedChecksum, KnownRepositories, ListedFile, ResolvedUrl};
+use imirror_content::rules::FetchPurpose;
+use imirror_content::rules::copies::judge;
+use imirror_content::{KeyHash, Url, is_same_origin};
 use imirror_protocol::NodeId;
 use imirror_protocol::download::timeouts;
+use imirror_store::{Blob, CacheEntry, NewObjectMetadata, ObjectId, Store, WritePurpose};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::concurrent_versions::find_download_to_join;
@@ -23,17 +34,6 @@ use super::{
     ActiveDownloads, ChecksumMismatches, Destination, Download, DownloadParameters, FetchRequest, MetadataSource,
     NewTopLevelMetadata, NodeHandles, Sources, copy_into_cache,
 };
-use crate::cluster::description::ObjectMetadata;
-use crate::cluster::site::Site;
-use crate::cluster::source::{PeerDownload, PeerObjectInfo};
-use crate::cluster::transfer::KnownContentHashes;
-use crate::content::{KeyHash, Url, is_same_origin};
-use crate::family::{ExpectedContent, classify_url};
-use crate::os::clock::{Clock, Timestamp};
-use crate::repository::{ExpectedChecksum, KnownRepositories, ListedFile, ResolvedUrl};
-use crate::rules::FetchPurpose;
-use crate::rules::copies::judge;
-use crate::store::{Blob, CacheEntry, NewObjectMetadata, ObjectId, Store, WritePurpose};
 
 /// A hook waits only two seconds for the site's copy, so a frozen peer must not take them all.
 const LATER_TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ const LATER_TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 const SIGNATURE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Checks the peers' offers, and starts downloads from them.
-pub(crate) struct PeerFetcher {
+pub struct PeerFetcher {
     store: Store,
     site: Site,
     repos: Arc<KnownRepositories>,
@@ -78,7 +78,7 @@ impl PeerFetcher {
     }
 
     /// Starts a download from a peer whose copy needs no revalidation. Returns `None` instead of going upstream.
-    pub(crate) fn fetch_only_from_peers<'a>(&'a self, fetch: &'a FetchRequest) -> BoxFuture<'a, Option<Arc<Download>>> {
+    pub fn fetch_only_from_peers<'a>(&'a self, fetch: &'a FetchRequest) -> BoxFuture<'a, Option<Arc<Download>>> {
         Box::pin(async move {
             let sources = self.starter.sources_for(fetch);
             let mut search = sources.search(&self.site, PeerScope::Anywhere, fetch.possible_cache_keys());
@@ -100,7 +100,7 @@ impl PeerFetcher {
 
     /// Returns a peer that has the content, and the headers, size and age of its copy, without transferring the
     /// body.
-    pub(crate) fn fetch_headers_from_peers<'a>(
+    pub fn fetch_headers_from_peers<'a>(
         &'a self,
         fetch: &'a FetchRequest,
     ) -> BoxFuture<'a, Option<(NodeId, AcceptedOffer)>> {
@@ -126,7 +126,7 @@ impl PeerFetcher {
     }
 
     /// Replicates the object with this key from a peer. Returns whether it is now cached locally.
-    pub(crate) async fn replicate_from_peer(&self, key: KeyHash, from: NodeId) -> bool {
+    pub async fn replicate_from_peer(&self, key: KeyHash, from: NodeId) -> bool {
         // A second transfer of a file that is already arriving would halve the rate of the first.
         let downloads = &self.downloads;
         downloads.wait_for_announced_download(&key).await;
@@ -177,12 +177,7 @@ impl PeerFetcher {
 
     /// Copies the signature that `peer` has cached under `key`, which names the signed metadata. The peer must have
     /// obtained the signature from the server of `url`.
-    pub(crate) async fn copy_signature_from_peer(
-        &self,
-        url: &Url,
-        key: KeyHash,
-        peer: NodeId,
-    ) -> Option<Arc<CacheEntry>> {
+    pub async fn copy_signature_from_peer(&self, url: &Url, key: KeyHash, peer: NodeId) -> Option<Arc<CacheEntry>> {
         let (mut body, offer) = self.site.request_derived_object_from_peer(peer, &key).await?;
         let ObjectMetadata { url: their_url, head, class, .. } = offer.metadata;
         let is_small = offer.total.is_some_and(|bytes| bytes <= SIGNATURE_BYTES_MAX);
@@ -303,7 +298,7 @@ impl PeerFetcher {
     }
 
     /// Requests a later version of the top-level metadata than `fetch.cached`, if a peer has one.
-    pub(crate) async fn request_later_top_level(&self, fetch: &FetchRequest) -> Option<NewTopLevelMetadata> {
+    pub async fn request_later_top_level(&self, fetch: &FetchRequest) -> Option<NewTopLevelMetadata> {
         let cached = fetch.cached.as_ref()?;
         if !fetch.plan.may_use_peers() || fetch.plan.needs_signature_check() {
             return None;
@@ -379,7 +374,7 @@ impl PeerFetcher {
     }
 
     /// Opens a file that this node has cached or can copy from a peer. Returns `None` if only upstream has it.
-    pub(crate) async fn open_file_within_site(&self, file: &ListedFile) -> Option<Arc<Blob>> {
+    pub async fn open_file_within_site(&self, file: &ListedFile) -> Option<Arc<Blob>> {
         let (url, expected) = self.planner.cache_url_and_expected_content(&file.url, Some(&file.checksum));
         let entry = match self.copies.find_cached_entry(&url, &expected).await {
             Some(entry) => entry,
@@ -396,7 +391,7 @@ impl PeerFetcher {
 
     /// Returns whether this node, or a peer that this node would download from, has the content that a repository lists
     /// at `url`.
-    pub(crate) async fn is_cached_on_any_node(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> bool {
+    pub async fn is_cached_on_any_node(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> bool {
         let (key, expected) = self.planner.cache_url_and_expected_content(url, checksum);
         self.copies.find_cached_entry(&key, &expected).await.is_some()
             || self.site.is_available_from_peers(&expected.cache_lookup_key(&key))

@@ -9,18 +9,18 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_base::fault::Fault;
+use imirror_base::os::tasks;
+use imirror_content::KeyHash;
+use imirror_upstream::UnadmittedRequester;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::FetchRequest;
-use crate::content::KeyHash;
-use crate::fault::Fault;
-use crate::os::tasks;
-use crate::upstream::UnadmittedRequester;
 
 /// Identifies the requests that share a fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SharedFetchKey {
+pub enum SharedFetchKey {
     /// Requests for the content with this cache key.
     Content(KeyHash),
     /// Requests for `content` that depend on the same mirror, which the hash `url` identifies.
@@ -127,7 +127,7 @@ fn fetches_of<T>(
 }
 
 /// One request's part in a shared fetch.
-pub(crate) struct SharedFetch<T> {
+pub struct SharedFetch<T> {
     role: Role<T>,
     outcome: watch::Receiver<Option<T>>,
 }
@@ -147,7 +147,7 @@ impl<T: Clone + Send + Sync + 'static> SharedFetch<T> {
     ///
     /// # Errors
     /// Fails if the work has panicked.
-    pub(crate) async fn run(self, work: BoxFuture<'static, T>) -> Result<T, Fault> {
+    pub async fn run(self, work: BoxFuture<'static, T>) -> Result<T, Fault> {
         let Self { role, mut outcome } = self;
         let work = if let Role::Owner(registration) = role { Some(registration.run(work).boxed()) } else { None };
         let waiting = async move { outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone()) };

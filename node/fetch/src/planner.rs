@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
+use imirror_base::config;
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, ExpectedContent, classify_url};
+use imirror_content::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
+use imirror_content::rules::copies::{FreshnessPolicy, Requirement};
+use imirror_content::rules::listed_versions::ListedVersions;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::{FetchConditions, FetchPlan, FetchPurpose};
+use imirror_upstream::Routes;
 
 use super::request::PrefetchOptions;
 use super::{CachingPolicy, ChecksumMismatches, FetchRequest, NodeHandles, PrefetchThrottle};
-use crate::config;
-use crate::content::Url;
-use crate::family::{ContentClass, ExpectedContent, classify_url};
-use crate::os::clock::Clock;
-use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
-use crate::rules::copies::{FreshnessPolicy, Requirement};
-use crate::rules::listed_versions::ListedVersions;
-use crate::rules::packages::RequestDirectives;
-use crate::rules::{FetchConditions, FetchPlan, FetchPurpose};
-use crate::upstream::Routes;
 
 /// Creates the requirements of requests, and their [`FetchRequest`]s.
-pub(crate) struct FetchPlanner {
+pub struct FetchPlanner {
     freshness: config::Freshness,
     trusts_peers: bool,
     routes: Arc<Routes>,
@@ -44,24 +44,14 @@ impl FetchPlanner {
     }
 
     /// Like [`Self::new_fetch_for`], for the `expected` content and a request without cache directives.
-    pub(crate) fn new_fetch(
-        &self,
-        resolved: ResolvedUrl,
-        expected: ExpectedContent,
-        purpose: FetchPurpose,
-    ) -> FetchRequest {
+    pub fn new_fetch(&self, resolved: ResolvedUrl, expected: ExpectedContent, purpose: FetchPurpose) -> FetchRequest {
         let needed = self.requirement_for(&resolved.key, expected, RequestDirectives::default());
         self.new_fetch_for(resolved, needed, purpose)
     }
 
     /// Creates a fetch without a cached version that satisfies `needed`, and decides what it is allowed to do. The fetch is
     /// admitted as the node's own work, unless the caller replaces its requester with a client's.
-    pub(crate) fn new_fetch_for(
-        &self,
-        resolved: ResolvedUrl,
-        needed: Requirement,
-        purpose: FetchPurpose,
-    ) -> FetchRequest {
+    pub fn new_fetch_for(&self, resolved: ResolvedUrl, needed: Requirement, purpose: FetchPurpose) -> FetchRequest {
         let ResolvedUrl { key: url, sources } = resolved;
         let expected = &needed.expected;
         // The wrong content may have come from a parent cache, which would send it again.
@@ -101,7 +91,7 @@ impl FetchPlanner {
     }
 
     /// Creates a prefetch request, which skips revalidation if any node has revalidated the file within `age`.
-    pub(crate) fn new_prefetch(
+    pub fn new_prefetch(
         &self,
         resolved: ResolvedUrl,
         expected: ExpectedContent,
@@ -114,12 +104,7 @@ impl FetchPlanner {
     }
 
     /// Returns the requirement for a request whose `expected` content is already settled, such as the node's own.
-    pub(crate) fn requirement_for(
-        &self,
-        url: &Url,
-        expected: ExpectedContent,
-        directives: RequestDirectives,
-    ) -> Requirement {
+    pub fn requirement_for(&self, url: &Url, expected: ExpectedContent, directives: RequestDirectives) -> Requirement {
         let listed = if expected.class == ContentClass::Package && expected.digest().is_none() {
             self.generations.listed_versions(url, &classify_url(url))
         } else {
@@ -130,7 +115,7 @@ impl FetchPlanner {
 
     /// Returns the URL under which `url` is cached, and the type and version of the content expected there. If
     /// `checksum` is given, the content must match it.
-    pub(crate) fn cache_url_and_expected_content(
+    pub fn cache_url_and_expected_content(
         &self,
         url: &Url,
         checksum: Option<&ExpectedChecksum>,
@@ -142,13 +127,13 @@ impl FetchPlanner {
         (key, expected)
     }
 
-    pub(crate) fn freshness_policy_for(&self, url: &Url) -> FreshnessPolicy {
+    pub fn freshness_policy_for(&self, url: &Url) -> FreshnessPolicy {
         let config::Freshness { metadata, package, .. } = self.freshness;
         FreshnessPolicy { metadata, package, keep_fresh: self.repos.keep_fresh_for_url(url) }
     }
 
     /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
-    pub(crate) fn keyring_for(&self, top_level: &Url) -> Option<&Path> {
+    pub fn keyring_for(&self, top_level: &Url) -> Option<&Path> {
         let keyring = self.repos.keyring_for_url(top_level)?;
         root::locate_top_level_metadata(top_level)
             .is_some_and(|location| location.kind.lists_packages())

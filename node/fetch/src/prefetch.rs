@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::repository::{ExpectedChecksum, KnownRepositories};
+use imirror_store::{CacheEntry, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
 
 use super::joining::Fetcher;
 use super::planner::FetchPlanner;
 use super::{ActiveDownloads, FetchOutcome, NodeHandles, PrefetchThrottle};
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::repository::{ExpectedChecksum, KnownRepositories};
-use crate::store::{CacheEntry, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
 
 /// Downloads single files that no client has requested yet.
-pub(crate) struct FilePrefetcher {
+pub struct FilePrefetcher {
     repos: Arc<KnownRepositories>,
     downloads: ActiveDownloads,
     planner: Arc<FetchPlanner>,
@@ -36,7 +36,7 @@ impl FilePrefetcher {
     ///
     /// # Errors
     /// Fails if no source has the content, if it does not match the expected checksum, or if it cannot be cached.
-    pub(crate) async fn prefetch(
+    pub async fn prefetch(
         &self,
         url: &Url,
         checksum: Option<&ExpectedChecksum>,
@@ -77,7 +77,7 @@ impl FilePrefetcher {
 ///
 /// # Errors
 /// Fails if the content does not match the length or digest in `metadata`, or cannot be cached.
-pub(crate) async fn copy_into_cache(
+pub async fn copy_into_cache(
     store: &Store,
     metadata: NewObjectMetadata,
     content: Bytes,
@@ -93,7 +93,7 @@ pub(crate) async fn copy_into_cache(
 ///
 /// # Errors
 /// The same as for [`copy_into_cache`]. The object is then discarded.
-pub(crate) fn write_and_commit(
+pub fn write_and_commit(
     partial: &Arc<PartialObject>,
     chunks: impl IntoIterator<Item = Bytes>,
 ) -> Result<Arc<CacheEntry>, Fault> {

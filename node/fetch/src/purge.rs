@@ -12,23 +12,23 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::tasks;
+use imirror_cluster::site::{PeerPurgeRequest, Site};
+use imirror_content::repository::{IMPORTED_PACKAGES_BASE, MetadataGenerations, RepositoryView};
+use imirror_content::{Digest, KeyHash, Url};
 use imirror_protocol::Key;
 use imirror_protocol::message::{self, PurgeTarget};
+use imirror_store::{CacheEntry, Store, TIME_UNTIL_DEAD};
 
 use super::{ActiveDownloads, NodeHandles};
-use crate::cluster::site::{PeerPurgeRequest, Site};
-use crate::content::{Digest, KeyHash, Url};
-use crate::fault::Fault;
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::tasks;
-use crate::repository::{IMPORTED_PACKAGES_BASE, MetadataGenerations, RepositoryView};
-use crate::store::{CacheEntry, Store, TIME_UNTIL_DEAD};
 
 /// A repository keeps its parsed metadata for this long after a request, even if its top-level metadata is not cached.
 const UNCACHED_REPOSITORY_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Removes cached files, and the parsed metadata of their repositories.
-pub(crate) struct Purger {
+pub struct Purger {
     store: Store,
     site: Site,
     generations: Arc<MetadataGenerations>,
@@ -49,7 +49,7 @@ impl Purger {
 
     /// Applies a purge that another node has requested to this node's cache, and returns the number of objects removed.
     /// Returns `None` if the purge has failed.
-    pub(crate) async fn apply_purge_from_peer(&self, request: &PeerPurgeRequest) -> Option<u64> {
+    pub async fn apply_purge_from_peer(&self, request: &PeerPurgeRequest) -> Option<u64> {
         let removed = self.purge_locally(&request.target, request.age, request.cause).await;
         removed
             .inspect_err(|fault| tracing::error!(%fault, "a purge requested by another node could not be completed"))
@@ -57,7 +57,7 @@ impl Purger {
     }
 
     /// Purges content that upstream has deleted or changed from all nodes, including this one.
-    pub(crate) async fn purge_on_all_nodes(&self, target: PurgeTarget) {
+    pub async fn purge_on_all_nodes(&self, target: PurgeTarget) {
         let _ = self.purge_locally(&target, Duration::ZERO, message::PurgeCause::Gone).await;
         self.site.announce_file_gone_upstream(target);
     }
@@ -75,7 +75,7 @@ impl Purger {
     ///
     /// # Errors
     /// Fails if the cache cannot be read or updated.
-    pub(crate) async fn purge_locally(
+    pub async fn purge_locally(
         &self,
         target: &PurgeTarget,
         age: Duration,
@@ -156,7 +156,7 @@ impl Purger {
 
     /// Frees the parsed metadata of the repositories that are no longer used. Their cached files are then listed nowhere,
     /// and so become dead. If a client returns, the node parses the metadata again.
-    pub(crate) async fn drop_unused_repositories(&self) {
+    pub async fn drop_unused_repositories(&self) {
         let now = self.clock.now();
         let store = self.store.clone();
         let has_ended = move |url: &Url, requested_at| {
@@ -220,11 +220,11 @@ fn digests_under(prefix: &str, views: &[RepositoryView]) -> HashSet<Digest> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::ContentClass;
-    use crate::fetch::FetchComponents;
-    use crate::fetch::fixtures::handles_caching_in;
-    use crate::os::clock::Clock;
-    use crate::store::{CachedResponseHead, NewObjectMetadata, WritePurpose};
+    use crate::FetchComponents;
+    use crate::fixtures::handles_caching_in;
+    use imirror_base::os::clock::Clock;
+    use imirror_content::family::ContentClass;
+    use imirror_store::{CachedResponseHead, NewObjectMetadata, WritePurpose};
 
     #[tokio::test]
     async fn repository_is_dropped_once_its_top_level_metadata_is_evicted_or_long_unused() {

@@ -7,30 +7,30 @@ use std::time::Duration;
 
 use http::header::{ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, COOKIE, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::description::encode_object_metadata;
+use imirror_content::family::{ContentClass, ExpectedContent, classify_url};
+use imirror_content::repository::{ExpectedChecksum, root};
+use imirror_content::rules::build_files::Form;
+use imirror_content::rules::copies::Requirement;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::reading::ReaderDescription;
+use imirror_content::rules::supplier::find_supplier;
+use imirror_content::rules::version::has_reliable_etag;
+use imirror_content::rules::{FetchConditions, FetchPlan, FileVersion};
+use imirror_content::{Digest, KeyHash, Url, is_same_origin};
 use imirror_protocol::download::timeouts::{DEADLINE, SILENT_MIRROR};
 use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
 use imirror_protocol::wire::BoundedBytes;
 use imirror_protocol::{Key, LeaseRequestDetails};
+use imirror_store::{CacheEntry, CachedResponseHead, ObjectId};
+use imirror_upstream::{Request, Requester};
 use parking_lot::Mutex;
 
 use super::PrefetchThrottle;
 use super::download::{DownloadSlot, DownloadSlots};
 use super::waiters::SharedAttempts;
-use crate::cluster::description::encode_object_metadata;
-use crate::content::{Digest, KeyHash, Url, is_same_origin};
-use crate::family::{ContentClass, ExpectedContent, classify_url};
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::repository::{ExpectedChecksum, root};
-use crate::rules::build_files::Form;
-use crate::rules::copies::Requirement;
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::reading::ReaderDescription;
-use crate::rules::supplier::find_supplier;
-use crate::rules::version::has_reliable_etag;
-use crate::rules::{FetchConditions, FetchPlan, FileVersion};
-use crate::store::{CacheEntry, CachedResponseHead, ObjectId};
-use crate::upstream::{Request, Requester};
 
 /// The `Cache-Control` value of a revalidation. Without it, a parent cache would respond from its own old copy.
 pub(super) const REVALIDATE_WITH_ORIGIN: HeaderValue = HeaderValue::from_static("max-age=0");
@@ -41,49 +41,49 @@ const BYPASS_PARENT_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 
 /// A request to fetch content, with everything that is known about it in advance.
 #[derive(Clone)]
-pub(crate) struct FetchRequest {
+pub struct FetchRequest {
     /// The cache key, which is derived from the digest if the digest is known, or else from the URL.
-    pub(crate) key: KeyHash,
-    pub(crate) url: Url,
+    pub key: KeyHash,
+    pub url: Url,
     /// The upstream URLs that the request or the node's configuration names for the content, in order of preference.
-    pub(crate) sources: Vec<Url>,
+    pub sources: Vec<Url>,
     /// The one of `sources` that has the version that this fetch needs, if the others may have another.
-    pub(crate) preferred_mirror: Option<Url>,
+    pub preferred_mirror: Option<Url>,
     /// The mirror in the client's URL. It is `None` if there is only one source, or if the client requested `/NAME/`.
-    pub(crate) named_mirror: Option<Url>,
-    pub(crate) needed: Requirement,
+    pub named_mirror: Option<Url>,
+    pub needed: Requirement,
     /// The digest that the client has stated. It is only a claim, so it never judges a copy.
-    pub(crate) stated_digest: Option<Digest>,
+    pub stated_digest: Option<Digest>,
     /// The stored copy to revalidate.
-    pub(crate) cached: Option<Arc<CacheEntry>>,
+    pub cached: Option<Arc<CacheEntry>>,
     /// The inputs of `plan`, apart from `needed`. They change only through this type's methods, which update the
     /// plan.
-    pub(crate) conditions: FetchConditions,
-    pub(crate) plan: FetchPlan,
+    pub conditions: FetchConditions,
+    pub plan: FetchPlan,
     /// Whether `Last-Modified` alone is enough to revalidate the cached version. False if the client's request is
     /// unconditional, because without a cache that client would get the current file even if its date had not changed.
-    pub(crate) trusts_dates: bool,
+    pub trusts_dates: bool,
     /// Whether `cached` has already been preferred to an older version, so that upstream's older version now counts.
-    pub(crate) is_retry: bool,
+    pub is_retry: bool,
     /// Whether a hook has requested the file, and must get the version on its own mirror even if that is older.
-    pub(crate) is_for_hook: bool,
+    pub is_for_hook: bool,
     /// Whether a build tool has requested the file.
-    pub(crate) is_for_build_tool: bool,
+    pub is_for_build_tool: bool,
     /// The prefetch options, or `None` if this fetch is not a prefetch.
-    pub(crate) prefetch: Option<PrefetchOptions>,
+    pub prefetch: Option<PrefetchOptions>,
     /// The party whose demand the fetch's upstream requests are.
-    pub(crate) requester: Requester,
+    pub requester: Requester,
     /// The shared fetch for which this request is an attempt, until the search for a source has begun.
-    pub(crate) attempts: Option<Arc<SharedAttempts>>,
+    pub attempts: Option<Arc<SharedAttempts>>,
     /// The client's headers to forward upstream. For repository content, these are a package manager's `User-Agent`,
     /// and `CDN-Loop` for loop detection. For other content, they are all headers that may affect the response.
-    pub(crate) headers: HeaderMap,
-    pub(crate) caching: CachingPolicy,
+    pub headers: HeaderMap,
+    pub caching: CachingPolicy,
 }
 
 /// The caching rules that apply to a fetch, with the state that only those rules need.
 #[derive(Clone)]
-pub(crate) enum CachingPolicy {
+pub enum CachingPolicy {
     /// Packages, metadata and other repository content, which the whole site shares.
     Repository {
         /// The number of files that had been added to the cache (`Store::entry_insertion_count`) before the caller's
@@ -99,19 +99,19 @@ pub(crate) enum CachingPolicy {
 
 /// The state of a fetch of non-repository content, which is cached according to RFC 9111.
 #[derive(Clone, Default)]
-pub(crate) struct Rfc9111FetchState {
+pub struct Rfc9111FetchState {
     /// When the cached response had last been revalidated, as of the cache lookup. The time is copied here because the
     /// time in the cache entry can change during the fetch.
-    pub(crate) confirmed_at: Option<Timestamp>,
+    pub confirmed_at: Option<Timestamp>,
     /// Response headers that are meant only for the client that started the fetch, such as `Set-Cookie`.
-    pub(crate) client_headers: Arc<Mutex<HeaderMap>>,
+    pub client_headers: Arc<Mutex<HeaderMap>>,
     /// Set when a request with an unsafe method invalidates the URL during the fetch. The response is then not stored.
-    pub(crate) is_invalidated: Arc<AtomicBool>,
+    pub is_invalidated: Arc<AtomicBool>,
 }
 
 /// The options for a prefetch.
 #[derive(Clone)]
-pub(crate) struct PrefetchOptions {
+pub struct PrefetchOptions {
     /// The prefetch skips revalidation if any node has revalidated the file within this time.
     pub(super) age: Duration,
     pub(super) throttle: Arc<PrefetchThrottle>,
@@ -131,13 +131,13 @@ impl FetchRequest {
     }
 
     /// Describes the requester as a reader of the whole file.
-    pub(crate) fn as_reader(&self) -> ReaderDescription<'_> {
+    pub fn as_reader(&self) -> ReaderDescription<'_> {
         ReaderDescription { url: &self.url, sources: &self.sources, expected: &self.needed.expected }
     }
 
     /// Returns this fetch for a client that has requested the upstream URL `requested`. That URL's mirror is asked first.
     /// If a digest settles the content, only the repository's first mirror comes before it.
-    pub(crate) fn for_client_of(mut self, requested: Option<&Url>) -> Self {
+    pub fn for_client_of(mut self, requested: Option<&Url>) -> Self {
         if self.sources.len() > 1
             && let Some(index) = requested.and_then(|requested| self.source_on_mirror_of(requested))
         {
@@ -157,7 +157,7 @@ impl FetchRequest {
     }
 
     /// Returns whether the mirrors share this file's cache key, although each can have another version.
-    pub(crate) fn can_mirrors_differ(&self) -> bool {
+    pub fn can_mirrors_differ(&self) -> bool {
         self.sources.len() > 1 && self.needed.expected.digest().is_none()
     }
 
@@ -174,14 +174,14 @@ impl FetchRequest {
     }
 
     /// Returns the client's mirror if the others must not speak for it. Pending work is then shared only within that mirror.
-    pub(crate) fn deciding_mirror(&self) -> Option<&Url> {
+    pub fn deciding_mirror(&self) -> Option<&Url> {
         if self.can_mirrors_differ() { self.named_mirror.as_ref() } else { None }
     }
 
     /// Returns whether the version on `mirror` counts even if the date in the headers of `copy` is later. A date orders
     /// only the versions of one mirror, because some mirrors date their files by their upload. It still keeps a mirror
     /// that the client has not chosen from rolling a file back.
-    pub(crate) fn overrides_date_of(&self, mirror: &Url, copy: &HeaderMap) -> bool {
+    pub fn overrides_date_of(&self, mirror: &Url, copy: &HeaderMap) -> bool {
         let is_unlisted = self.conditions.is_top_level || self.needed.listed.retained.is_empty();
         self.can_mirrors_differ()
             && self.needed.expected.may_change()
@@ -193,7 +193,7 @@ impl FetchRequest {
 
     /// Returns whether the top-level metadata on `mirror` counts whatever its date. A publisher can withdraw an update by
     /// restoring the previous files, which looks the same as a lagging server.
-    pub(crate) fn accepts_older_version_from(&self, mirror: &Url) -> bool {
+    pub fn accepts_older_version_from(&self, mirror: &Url) -> bool {
         self.is_for_hook && self.conditions.is_top_level && self.own_mirror() == Some(mirror)
     }
 
@@ -211,19 +211,19 @@ impl FetchRequest {
     }
 
     /// Returns this fetch with `no-cache`, so that no parent cache responds from its own copy.
-    pub(crate) fn forcing_revalidation(self) -> Self {
+    pub fn forcing_revalidation(self) -> Self {
         let conditions = FetchConditions { force_revalidate: true, ..self.conditions };
         Self { plan: FetchPlan::new(&self.needed.expected, conditions), conditions, ..self }
     }
 
     /// Returns a fetch that downloads the file from upstream even if the cached version's validators still match.
-    pub(crate) fn ignoring_validators(mut self) -> Self {
+    pub fn ignoring_validators(mut self) -> Self {
         self.conditions.may_be_damaged = true;
         self.forcing_revalidation()
     }
 
     /// Returns a fetch of the version with `checksum`, which comes from the repository's metadata.
-    pub(crate) fn with_checksum(mut self, checksum: &ExpectedChecksum) -> Self {
+    pub fn with_checksum(mut self, checksum: &ExpectedChecksum) -> Self {
         self.needed.expected = self.needed.expected.with_checksum(checksum);
         let expected = &self.needed.expected;
         Self { key: expected.cache_lookup_key(&self.url), plan: FetchPlan::new(expected, self.conditions), ..self }
@@ -300,7 +300,7 @@ impl FetchRequest {
     }
 
     /// Returns the mirror that supplied the cached top-level metadata, if it is known and is still one of the sources.
-    pub(crate) fn supplier_of_cached_version(&self) -> Option<&Url> {
+    pub fn supplier_of_cached_version(&self) -> Option<&Url> {
         find_supplier(&self.cached.as_ref()?.head.headers, &self.sources)
     }
 
@@ -340,7 +340,7 @@ impl FetchRequest {
     }
 
     /// Builds this fetch's request to `url`.
-    pub(crate) fn upstream_request(&self, method: Method, url: &Url, hops: &NodeHeaderIdentity) -> Request {
+    pub fn upstream_request(&self, method: Method, url: &Url, hops: &NodeHeaderIdentity) -> Request {
         let requester = self.requester.clone();
         let checksum = self.needed.expected.checksum().cloned();
         let waits_for_clients = self.waits_as_long_as_clients(url);
@@ -354,7 +354,7 @@ impl FetchRequest {
 
     /// Returns the headers for the upstream request. For repository content, only two client headers are forwarded: a
     /// package manager's `User-Agent`, and `CDN-Loop` for loop detection.
-    pub(crate) fn request_headers(&self, hops: &NodeHeaderIdentity) -> HeaderMap {
+    pub fn request_headers(&self, hops: &NodeHeaderIdentity) -> HeaderMap {
         let expected = &self.needed.expected;
         let could_hide_update = expected.class == ContentClass::MutableMetadata && expected.digest().is_none();
         let (mut headers, cache_control) = match self.caching {
@@ -380,7 +380,7 @@ impl FetchRequest {
 }
 
 /// Returns the headers for a request that the node makes on its own behalf.
-pub(crate) fn default_request_headers() -> HeaderMap {
+pub fn default_request_headers() -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));

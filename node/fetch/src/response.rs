@@ -5,9 +5,22 @@ use std::sync::Arc;
 
 use http::header::ETAG;
 use http::{HeaderMap, StatusCode};
+use imirror_base::fault::{ErrorSource, Fault, is_temporary_failure};
+use imirror_base::os::clock::Clock;
+use imirror_cluster::site::Site;
+use imirror_content::Url;
+use imirror_content::family::RegistryPath;
+use imirror_content::repository::signature::MetadataSignature;
+use imirror_content::repository::{MetadataGenerations, root};
+use imirror_content::rules::supplier::record_supplier;
+use imirror_content::rules::version::{FileVersion, VersionOrder, has_several_etags};
+use imirror_content::rules::{NotCachedReason, packages};
 use imirror_protocol::Key;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
+use imirror_store::{CacheEntry, Store};
+use imirror_telemetry::status::MirrorWeakness;
+use imirror_upstream::{HostHealth, UpstreamResponse};
 
 use super::concurrent_versions::ConcurrentVersions;
 use super::leases::UpstreamAccessLeases;
@@ -21,19 +34,6 @@ use super::{
     FetchRequest, FileMismatch, MetadataSource, NewTopLevelMetadata, NodeHandles, SourceOutcome, Sources,
     UpdateDelayReason, facts_of_entry,
 };
-use crate::cluster::site::Site;
-use crate::content::Url;
-use crate::family::RegistryPath;
-use crate::fault::{ErrorSource, Fault, is_temporary_failure};
-use crate::os::clock::Clock;
-use crate::repository::signature::MetadataSignature;
-use crate::repository::{MetadataGenerations, root};
-use crate::rules::supplier::record_supplier;
-use crate::rules::version::{FileVersion, VersionOrder, has_several_etags};
-use crate::rules::{NotCachedReason, packages};
-use crate::store::{CacheEntry, Store};
-use crate::telemetry::status::MirrorWeakness;
-use crate::upstream::{HostHealth, UpstreamResponse};
 
 /// The results from the mirrors that have been tried so far.
 #[derive(Default)]
@@ -171,7 +171,7 @@ impl ResponseKind {
 }
 
 /// Turns the mirrors' responses into the outcome of a fetch.
-pub(crate) struct ResponseEvaluator {
+pub struct ResponseEvaluator {
     store: Store,
     host_health: Arc<HostHealth>,
     site: Site,
@@ -267,7 +267,7 @@ impl ResponseEvaluator {
     }
 
     /// Continues `fetch`, which must expect the version in `found`, as if its own request had returned that version.
-    pub(crate) async fn evaluate_found_version(&self, fetch: &FetchRequest, found: FoundVersion) -> SourceOutcome {
+    pub async fn evaluate_found_version(&self, fetch: &FetchRequest, found: FoundVersion) -> SourceOutcome {
         let sources = self.starter.sources_for(fetch);
         let mut results = MirrorResults::default();
         match self.evaluate_mirror_response(fetch, &sources, &found.mirror, found.response, &mut results).await {
@@ -532,7 +532,7 @@ impl ResponseEvaluator {
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
     /// serve the older version for long enough, or to the same client again, upstream is assumed to have rolled back.
     /// A build tool gets upstream's version at once, because it cannot notice that the cached one has been withdrawn.
-    pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
+    pub fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
         !fetch.is_retry
             && !fetch.is_for_build_tool
             && fetch.needed.may_prefer_newer(facts_of_entry(entry))

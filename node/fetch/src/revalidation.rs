@@ -7,19 +7,21 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::CACHE_CONTROL;
 use http::{Method, StatusCode};
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_content::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
+use imirror_content::rules::version::{
+    VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response,
+};
+use imirror_content::rules::{FileVersion, RequestResponseTimes, cross_server, packages};
+use imirror_telemetry::Telemetry;
+use imirror_upstream::UpstreamResponse;
 
 use super::mirror_client::{MirrorClient, MirrorResponse};
 use super::mirror_order::MirrorOrder;
 use super::request::REVALIDATE_WITH_ORIGIN;
 use super::silence::SilenceWatch;
 use super::{ActiveDownloads, Download, FetchRequest, NodeHandles};
-use crate::content::Url;
-use crate::os::clock::Clock;
-use crate::rules::copies::{CopyFacts, UpstreamResult, Verdict, judge};
-use crate::rules::version::{VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response};
-use crate::rules::{FileVersion, RequestResponseTimes, cross_server, packages};
-use crate::telemetry::Telemetry;
-use crate::upstream::UpstreamResponse;
 
 /// The result of revalidating a copy with upstream.
 pub(super) enum Revalidation {
@@ -164,12 +166,13 @@ impl Revalidator {
 mod tests {
     use std::time::Duration;
 
+    use imirror_base::os::clock::{Clock, Timestamp};
+    use imirror_content::family::classify_url;
+    use imirror_content::rules::FetchPurpose;
+
     use super::*;
-    use crate::family::classify_url;
-    use crate::fetch::FetchComponents;
-    use crate::fetch::fixtures::handles_caching_in;
-    use crate::os::clock::{Clock, Timestamp};
-    use crate::rules::FetchPurpose;
+    use crate::FetchComponents;
+    use crate::fixtures::handles_caching_in;
 
     #[tokio::test(start_paused = true)]
     async fn silent_mirror_is_marked_as_down_although_no_client_waits_for_the_timeout() {

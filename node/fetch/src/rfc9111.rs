@@ -6,6 +6,15 @@ use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
 use http::{HeaderMap, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_base::os::entropy;
+use imirror_content::family::ContentClass;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::{self, AddedVariant, CachedResponseHead, RequestResponseTimes, Variants};
+use imirror_content::{KeyHash, Url};
+use imirror_store::{CacheEntry, NewObjectMetadata, Store};
+use imirror_telemetry::Telemetry;
+use imirror_upstream::UpstreamResponse;
 use quick_cache::sync::Cache;
 
 use super::mirror_client::{MirrorClient, MirrorResponse, discard_partial_download, find_resumable_download};
@@ -17,22 +26,13 @@ use super::{
     ActiveDownloads, CachingPolicy, Download, DownloadParameters, DownloadSource, FetchRequest, NodeHandles,
     Rfc9111FetchState, SharedFetchKey, SharedOutcome,
 };
-use crate::content::{KeyHash, Url};
-use crate::family::ContentClass;
-use crate::fault::Fault;
-use crate::os::entropy;
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::{self, AddedVariant, CachedResponseHead, RequestResponseTimes, Variants};
-use crate::store::{CacheEntry, NewObjectMetadata, Store};
-use crate::telemetry::Telemetry;
-use crate::upstream::UpstreamResponse;
 
 /// Maximum number of URLs that are remembered as having unshareable responses.
 const UNSHAREABLE_URLS_MAX: usize = 8192;
 
 /// The result of a fetch of non-repository content.
 #[derive(Clone)]
-pub(crate) enum Rfc9111Outcome {
+pub enum Rfc9111Outcome {
     /// The response is being cached.
     Downloading(Arc<Download>),
     /// The cached response is current, and its headers have been updated.
@@ -55,7 +55,7 @@ impl Rfc9111Outcome {
 }
 
 /// Fetches content that is not part of a package repository.
-pub(crate) struct Rfc9111Fetcher {
+pub struct Rfc9111Fetcher {
     store: Store,
     downloads: ActiveDownloads,
     hops: Arc<NodeHeaderIdentity>,
@@ -89,10 +89,7 @@ impl Rfc9111Fetcher {
     }
 
     /// Fetches non-repository content according to RFC 9111, or joins a pending fetch of the same URL and variant.
-    pub(crate) async fn fetch_non_repository_content(
-        self: &Arc<Self>,
-        fetch: &FetchRequest,
-    ) -> SharedOutcome<Rfc9111Outcome> {
+    pub async fn fetch_non_repository_content(self: &Arc<Self>, fetch: &FetchRequest) -> SharedOutcome<Rfc9111Outcome> {
         let CachingPolicy::Rfc9111(state) = fetch.caching.clone() else {
             return SharedOutcome::own(Rfc9111Outcome::Bypass);
         };
@@ -157,7 +154,7 @@ impl Rfc9111Fetcher {
     }
 
     /// Invalidates all cached variants of a URL, and prevents pending responses for it from being cached.
-    pub(crate) async fn invalidate_url_variants(&self, url: &Url) {
+    pub async fn invalidate_url_variants(&self, url: &Url) {
         let key = url.key_hash();
         let _guard = self.lock.lock().await;
         for pending in self.pending.requests_where(|fetch| fetch.url == *url) {

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_content::{KeyHash, Url};
 use imirror_protocol::download::timeouts::{NEW_CONNECTION, SILENT_MIRROR};
+use imirror_upstream::HostHealth;
 use quick_cache::sync::Cache;
 
 use super::mirror_order::{MirrorOrder, no_response_fault};
 use super::{FetchRequest, NodeHandles};
-use crate::content::{KeyHash, Url};
-use crate::fault::Fault;
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::upstream::HostHealth;
 
 const REMEMBERED_FILES_MAX: usize = 4096;
 
@@ -40,7 +40,7 @@ impl SilenceLimits {
 }
 
 /// Ends the wait for a silent mirror.
-pub(crate) struct SilenceWatch {
+pub struct SilenceWatch {
     host_health: Arc<HostHealth>,
     clock: Clock,
     mirror_order: Arc<MirrorOrder>,
@@ -58,7 +58,7 @@ impl SilenceWatch {
     }
 
     /// Returns how long upstream may be silent for the file with the cache URL `url`.
-    pub(crate) fn silence_limit_for(&self, url: &Url) -> Duration {
+    pub fn silence_limit_for(&self, url: &Url) -> Duration {
         self.limits.for_file(&url.key_hash())
     }
 

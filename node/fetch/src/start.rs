@@ -2,6 +2,18 @@
 
 use std::sync::Arc;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_cluster::site::Site;
+use imirror_cluster::source::PeerDownload;
+use imirror_content::Url;
+use imirror_content::family::signed_package;
+use imirror_content::repository::{ListedFile, MetadataGenerations};
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::{CachedResponseHead, Provenance, cross_server, packages};
+use imirror_store::{NewObjectMetadata, Store, WritePurpose};
+use imirror_upstream::{HostHealth, UpstreamResponse};
+
 use super::download::{
     DownloadEngine, EngineOptions, PeerCandidate, PeerCopyFacts, StartFailure, WrongContentCallback,
 };
@@ -12,20 +24,9 @@ use super::{
     ChecksumMismatches, Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource,
     FetchOutcome, FetchRequest, NodeHandles, Sources,
 };
-use crate::cluster::site::Site;
-use crate::cluster::source::PeerDownload;
-use crate::content::Url;
-use crate::family::signed_package;
-use crate::fault::Fault;
-use crate::os::clock::Clock;
-use crate::repository::{ListedFile, MetadataGenerations};
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::{CachedResponseHead, Provenance, cross_server, packages};
-use crate::store::{NewObjectMetadata, Store, WritePurpose};
-use crate::upstream::{HostHealth, UpstreamResponse};
 
 /// Owns the download engine, and lists the sources that a download may use.
-pub(crate) struct DownloadStarter {
+pub struct DownloadStarter {
     store: Store,
     host_health: Arc<HostHealth>,
     site: Site,
@@ -74,7 +75,7 @@ impl DownloadStarter {
 
     /// Starts a download. If the cache cannot accept an upstream response, returns the error with the response, which
     /// can then be passed through.
-    pub(crate) async fn start_download(&self, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
+    pub async fn start_download(&self, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
         Box::pin(self.engine.start(parameters)).await
     }
 
@@ -83,7 +84,7 @@ impl DownloadStarter {
     ///
     /// # Errors
     /// Fails under the same conditions as [`Self::start_download`].
-    pub(crate) fn stream_response_uncached(
+    pub fn stream_response_uncached(
         self: &Arc<Self>,
         fetch: &FetchRequest,
         response: UpstreamResponse,

@@ -7,24 +7,24 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_content::family::{DigestOrigin, ExpectedContent, classify_url};
+use imirror_content::repository::signature::MetadataSignature;
+use imirror_content::repository::{MetadataGenerations, MetadataParseJob, root};
+use imirror_content::rules::copies::{CopyFacts, Permit, Requirement, Verdict, judge};
+use imirror_content::rules::packages::is_plain_file;
+use imirror_content::rules::version::add_etags;
+use imirror_content::rules::{CachedResponseHead, FileVersion, cross_server};
+use imirror_content::{Digest, Url};
+use imirror_store::{CacheEntry, Store};
+use imirror_telemetry::Telemetry;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::download::CompletionCallback;
 use super::{ActiveDownloads, ChecksumMismatches, FetchRequest, FileMismatch, NodeHandles, matches_digest};
-use crate::content::{Digest, Url};
-use crate::family::{DigestOrigin, ExpectedContent, classify_url};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::repository::signature::MetadataSignature;
-use crate::repository::{MetadataGenerations, MetadataParseJob, root};
-use crate::rules::copies::{CopyFacts, Permit, Requirement, Verdict, judge};
-use crate::rules::packages::is_plain_file;
-use crate::rules::version::add_etags;
-use crate::rules::{CachedResponseHead, FileVersion, cross_server};
-use crate::store::{CacheEntry, Store};
-use crate::telemetry::Telemetry;
 
 /// Once an object has this many keys, it is not registered under further URLs that only a client's request connects
 /// with its digest. Such URLs are never contacted, so a client could invent any number of them. The object is still
@@ -35,14 +35,14 @@ const CLAIMED_URLS_PER_OBJECT_MAX: usize = 16;
 const URL_REGISTRATION_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// A stored copy that may be what a request needs.
-pub(crate) struct UsableCopy {
-    pub(crate) entry: Arc<CacheEntry>,
+pub struct UsableCopy {
+    pub entry: Arc<CacheEntry>,
     /// `None` if the copy must be revalidated first.
-    pub(crate) permit: Option<Permit>,
+    pub permit: Option<Permit>,
 }
 
 /// Finds and registers the copies in this node's cache.
-pub(crate) struct StoredCopies {
+pub struct StoredCopies {
     store: Store,
     generations: Arc<MetadataGenerations>,
     downloads: ActiveDownloads,
@@ -66,7 +66,7 @@ impl StoredCopies {
 
     /// Finds the cached object for a URL, provided that it matches the expected digest. An object that was cached
     /// before its digest was known is hashed once.
-    pub(crate) async fn find_cached_entry(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
+    pub async fn find_cached_entry(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
         let store = &self.store;
         let by_url = store.lookup(url.key_hash()).await.unwrap_or_default();
         let Some(digest) = expected.digest() else { return by_url };
@@ -108,11 +108,7 @@ impl StoredCopies {
 
     /// Finds the cached file for a URL by that URL or by its digest. A file that was found by its digest is also
     /// registered under the URL, so that later lookups by URL find it.
-    pub(crate) async fn find_cached_and_link_url(
-        &self,
-        url: &Url,
-        expected: &ExpectedContent,
-    ) -> Option<Arc<CacheEntry>> {
+    pub async fn find_cached_and_link_url(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<CacheEntry>> {
         let entry = self.find_cached_entry(url, expected).await?;
         // Register the file under the URL only if it is the build that the current metadata lists. An older build is
         // needed only by clients that still have older metadata.
@@ -205,7 +201,7 @@ impl StoredCopies {
     }
 
     /// Parses a cached object if it is metadata that has not been parsed yet.
-    pub(crate) async fn parse_metadata_if_new(&self, url: &Url, entry: &Arc<CacheEntry>) {
+    pub async fn parse_metadata_if_new(&self, url: &Url, entry: &Arc<CacheEntry>) {
         if let Some(parse_job) =
             self.generations.parse_job_for_cached_metadata(url, entry.object.0, entry.digest.as_ref())
         {
@@ -214,7 +210,7 @@ impl StoredCopies {
     }
 
     /// Parses cached metadata, and then any package indexes that it lists and that are already cached.
-    pub(crate) fn run_metadata_parse_job<'a>(
+    pub fn run_metadata_parse_job<'a>(
         &'a self,
         entry: &'a Arc<CacheEntry>,
         parse_job: MetadataParseJob,
@@ -250,12 +246,12 @@ impl StoredCopies {
     }
 
     /// Returns the stored copy of `url`, unless there is none or the rule refuses it.
-    pub(crate) async fn find_usable_copy(&self, url: &Url, needed: &Requirement) -> Option<UsableCopy> {
+    pub async fn find_usable_copy(&self, url: &Url, needed: &Requirement) -> Option<UsableCopy> {
         self.judge_stored(needed, self.find_cached_entry(url, &needed.expected).await?).await
     }
 
     /// Judges a stored copy, and hashes it if the rule requires that. Returns `None` if it is refused or unreadable.
-    pub(crate) async fn judge_stored(&self, needed: &Requirement, mut entry: Arc<CacheEntry>) -> Option<UsableCopy> {
+    pub async fn judge_stored(&self, needed: &Requirement, mut entry: Arc<CacheEntry>) -> Option<UsableCopy> {
         let mut verdict = judge(needed, facts_of_entry(&entry));
         if let Verdict::Verify(digest) = verdict {
             entry = self.store.entry_with_digest(&entry, digest.algorithm()).await.ok()?;
@@ -268,7 +264,7 @@ impl StoredCopies {
     }
 
     /// Looks up `url` in the cache. A client can send its next request before the file that it has received is committed.
-    pub(crate) async fn lookup_after_commit(&self, url: &Url) -> Option<Arc<CacheEntry>> {
+    pub async fn lookup_after_commit(&self, url: &Url) -> Option<Arc<CacheEntry>> {
         let key = url.key_hash();
         let _ = self.downloads.join_or_wait_for_commit(&key).await;
         self.store.lookup(key).await.ok()?
@@ -302,13 +298,13 @@ impl StoredCopies {
 /// Returns the headers of a cache entry whose unchanged content was downloaded again, with the entity tags from `other`.
 /// Servers can use different tags for the same content, and would keep resending it unless conditional requests carry all
 /// the tags.
-pub(crate) fn head_with_merged_etags(entry: &CacheEntry, other: &CachedResponseHead) -> CachedResponseHead {
+pub fn head_with_merged_etags(entry: &CacheEntry, other: &CachedResponseHead) -> CachedResponseHead {
     let mut head = entry.head.clone();
     add_etags(&mut head.headers, &other.headers);
     head
 }
 
-pub(crate) fn facts_of_entry(entry: &CacheEntry) -> CopyFacts<'_> {
+pub fn facts_of_entry(entry: &CacheEntry) -> CopyFacts<'_> {
     let version = FileVersion { digest: entry.digest.as_ref(), ..entry.version_identifiers() };
     let is_plain_file = is_plain_file(&entry.url, entry.class, &entry.head);
     CopyFacts {

@@ -1,9 +1,10 @@
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_upstream::{ClientId, Parallelism, UnadmittedRequester};
+
 use super::FetchComponents;
 use super::fixtures::handles_caching_in;
-use crate::content::Url;
-use crate::family::classify_url;
-use crate::os::clock::Clock;
-use crate::upstream::{ClientId, Parallelism, UnadmittedRequester};
 
 #[tokio::test(start_paused = true)]
 async fn fetch_of_an_uncached_file_waits_until_its_client_leaves() {
@@ -14,7 +15,7 @@ async fn fetch_of_an_uncached_file_waits_until_its_client_leaves() {
     for file in ["1.0/lib-1.0.pom", "maven-metadata.xml"] {
         let url = Url::parse(&format!("http://example.org/org/lib/{file}")).unwrap();
         let expected = classify_url(&url).expected_content();
-        let fetch = planner.new_fetch(node.repos.resolve(&url), expected, crate::rules::FetchPurpose::Client);
+        let fetch = planner.new_fetch(node.repos.resolve(&url), expected, imirror_content::rules::FetchPurpose::Client);
         let request = fetch.upstream_request(http::Method::GET, &url, &node.hops);
         assert!(request.waits_for_clients, "{file}");
 

@@ -4,11 +4,11 @@ use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
 use imirror_protocol::download::{Standing, WaitingClient};
+use imirror_upstream::UnadmittedRequester;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::{FetchOutcome, FetchRequest, Sources};
-use crate::upstream::UnadmittedRequester;
 
 /// Performs one attempt for a request.
 pub(crate) type FetchWork = Arc<dyn Fn(FetchRequest) -> BoxFuture<'static, FetchOutcome> + Send + Sync>;
@@ -17,7 +17,7 @@ pub(super) type OutcomeFuture = BoxFuture<'static, FetchOutcome>;
 
 /// The part of a shared fetch that its attempts and the joining requests can reach.
 #[derive(Default)]
-pub(crate) struct SharedAttempts {
+pub struct SharedAttempts {
     pub(super) arrivals: Mutex<Vec<Waiter>>,
     pub(super) has_arrivals: Notify,
     /// The sources of the oldest attempt. The winner takes over their lease and their place in the chain.

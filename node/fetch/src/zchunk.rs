@@ -11,7 +11,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{HeaderValue, Method, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_base::os::tasks;
+use imirror_content::Url;
+use imirror_content::repository::zchunk::{ReusedRange, ZchunkHeader};
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::resume::ContentRange;
 use imirror_protocol::download::timeouts;
+use imirror_store::Blob;
+use imirror_telemetry::Telemetry;
+use imirror_telemetry::status::MirrorWeakness::SingleRange;
+use imirror_upstream::{HostHealth, RangesReader, UpstreamBody, UpstreamClient, UpstreamResponse};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -19,16 +29,6 @@ use super::mirror_order::MirrorOrder;
 use super::peers::PeerFetcher;
 use super::start::DownloadStarter;
 use super::{FetchRequest, NodeHandles};
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::os::tasks;
-use crate::repository::zchunk::{ReusedRange, ZchunkHeader};
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::resume::ContentRange;
-use crate::store::Blob;
-use crate::telemetry::Telemetry;
-use crate::telemetry::status::MirrorWeakness::SingleRange;
-use crate::upstream::{HostHealth, RangesReader, UpstreamBody, UpstreamClient, UpstreamResponse};
 
 /// Apache sends the whole file if a request has more ranges than this.
 const RANGES_PER_REQUEST_MAX: usize = 200;

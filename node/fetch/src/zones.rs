@@ -8,7 +8,7 @@
 //!
 //! 1. `protocol/src/zones.rs` classifies each peer as near or far, based on configured zone names, round-trip times and
 //!    test transfers. `protocol/src/zones/view.rs` groups the peers into zones and finds the parent zone.
-//!    `cluster/site/zones.rs` measures the round-trip times and link speeds.
+//!    `cluster/src/site/zones.rs` measures the round-trip times and link speeds.
 //! 2. `protocol/src/download/search.rs` first yields the nodes in its own zone that have the file, and then requests a
 //!    lease. `protocol/src/cluster/routing.rs` requests the zone's lease before the site's lease. In a site with one
 //!    zone, only the site's lease is requested. A node that knows a file's digest requests leases for both the digest
@@ -23,16 +23,16 @@
 
 use std::sync::Arc;
 
+use imirror_cluster::site::Site;
+use imirror_content::Url;
 use imirror_protocol::{DownloadRoute, NodeId};
+use imirror_telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
+use imirror_upstream::{HostHealth, Routes};
 
 use super::download::{PeerCandidate, PeerScope};
 use super::peers::PeerFetcher;
 use super::start::DownloadStarter;
 use super::{Download, FetchRequest, NodeHandles};
-use crate::cluster::site::Site;
-use crate::content::Url;
-use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
-use crate::upstream::{HostHealth, Routes};
 
 /// Another node's uplink is tried after this many silent mirrors, so that it can respond before pacman gives up.
 const MIRRORS_BEFORE_FALLBACK_NODE_MAX: usize = 2;

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::content::Url;
-use crate::os::clock::Timestamp;
-use crate::repository::RepositoryView;
-use crate::repository::catalogue::PackageCatalogue;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::Url;
+use imirror_content::repository::RepositoryView;
+use imirror_content::repository::catalogue::PackageCatalogue;
 
 /// The package indexes of each repository, with the time at which the node received their top-level metadata.
 #[derive(Default)]

@@ -5,13 +5,13 @@ use std::env::consts::ARCH;
 use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode};
+use imirror_content::Url;
+use imirror_content::family::{Family, MetadataFormat};
+use imirror_content::repository::{ListedFile, RepositoryView, root, smallest_indexes_for_arch};
+use imirror_upstream::Request;
 
 use super::plan::is_repository_in_use;
 use super::{METADATA_REVALIDATION_AGE_MAX, Prefetcher};
-use crate::content::Url;
-use crate::family::{Family, MetadataFormat};
-use crate::repository::{ListedFile, RepositoryView, root, smallest_indexes_for_arch};
-use crate::upstream::Request;
 
 /// How many seconds to wait for a repository's mirrors, which may be unknown until its mirror list has been fetched.
 const MIRROR_LIST_WAIT_SECONDS: u32 = 30;
@@ -211,8 +211,8 @@ fn select_initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arc
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::{Algorithm, Digest};
-    use crate::repository::ExpectedChecksum;
+    use imirror_content::repository::ExpectedChecksum;
+    use imirror_content::{Algorithm, Digest};
 
     #[test]
     fn directory_listing_yields_subdirectory_names() {

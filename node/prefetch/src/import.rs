@@ -6,7 +6,7 @@
 //! 1. The command line hashes the packages and sends them over the control socket (`import/stream.rs`).
 //! 2. This module distributes the packages among four threads. `import/package.rs` caches each package under its digest
 //!    and under a URL made from its file name.
-//! 3. When a client requests a file with such a name, `snapshots/indexes/imported.rs` first loads the package index that lists
+//! 3. When a client requests a file with such a name, `snapshots/src/indexes/imported.rs` first loads the package index that lists
 //!    its digest. The normal lookup by digest then finds the package.
 
 mod package;
@@ -25,17 +25,16 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_cluster::site::Site;
+use imirror_content::repository::MetadataGenerations;
+use imirror_fetch::NodeHandles;
+use imirror_store::Store;
+use imirror_telemetry::status::ImportProgress;
 use package::{ImportOutcome, Package, PackageImporter};
 pub use stream::PackageDirectory;
 use stream::{BUFFER_BYTES, Record};
-
-use crate::cluster::site::Site;
-use crate::fetch::NodeHandles;
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::repository::MetadataGenerations;
-use crate::store::Store;
-use crate::telemetry::status::ImportProgress;
 
 /// Maximum number of rejected files that are reported by name.
 const REPORTED_REJECTED_FILES_MAX: usize = 20;

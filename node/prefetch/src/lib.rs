@@ -14,14 +14,15 @@
 //!    if the node no longer retains it.
 //! 2. `plan/closure.rs` follows the dependencies of the popular packages, once in the earlier and once in the current
 //!    metadata. `plan/upgrades.rs` selects the difference, and `plan.rs` applies the limits.
-//! 3. This module downloads the files, and `usage.rs` tracks whether any node's clients request them.
+//! 3. `lib.rs` downloads the files, and `usage.rs` tracks whether any node's clients request them.
 //!
 //! `preparation/` keeps the packages that an administrator has named in `imirror prefetch run`.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 mod baseline;
 mod configured;
 mod import;
-pub mod plan;
+mod plan;
 mod popularity;
 mod preparation;
 mod schedule;
@@ -37,27 +38,26 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use baseline::PlannedMetadata;
+use imirror_base::config;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::{entropy, tasks};
+use imirror_cluster::queries::PeerQuery;
+use imirror_cluster::site::Site;
+use imirror_content::Url;
+use imirror_content::repository::{KnownRepositories, MetadataGenerations, RepositoryView};
+use imirror_fetch::{
+    ActiveDownloads, FetchComponents, FetchPlanner, FilePrefetcher, NodeHandles, PeerFetcher, PrefetchThrottle,
+};
+use imirror_snapshots::RepositorySnapshots;
+use imirror_store::Store;
+use imirror_telemetry::status;
+use imirror_upstream::{Routes, UpstreamClient};
 pub use import::{ImportHandle, PackageDirectory};
 use plan::{PlanOptions, PlannedFile, PrefetchPlan, PrefetchReason, RequestCounts};
 use popularity::{NAMES_PER_NODE_MAX, PeerRequestCounts};
 pub use preparation::{Preparer, ProtectedFiles};
 use usage::UsageTracker;
-
-use crate::cluster::queries::PeerQuery;
-use crate::cluster::site::Site;
-use crate::config;
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::fetch::{
-    ActiveDownloads, FetchComponents, FetchPlanner, FilePrefetcher, NodeHandles, PeerFetcher, PrefetchThrottle,
-};
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::{entropy, tasks};
-use crate::repository::{KnownRepositories, MetadataGenerations, RepositoryView};
-use crate::snapshots::RepositorySnapshots;
-use crate::store::Store;
-use crate::telemetry::status;
-use crate::upstream::{Routes, UpstreamClient};
 
 /// How long the prefetcher waits for the peers' responses to a query.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,11 +8,11 @@ mod upgrades;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::content::Url;
-use crate::family::package_name_from_path;
-use crate::os::clock::Timestamp;
-use crate::repository::catalogue::PackageCatalogue;
-use crate::repository::{ExpectedChecksum, RepositoryView, package_request_url, root};
+use imirror_base::os::clock::Timestamp;
+use imirror_content::Url;
+use imirror_content::family::package_name_from_path;
+use imirror_content::repository::catalogue::PackageCatalogue;
+use imirror_content::repository::{ExpectedChecksum, RepositoryView, package_request_url, root};
 
 /// How long a repository counts as in use after the last request for its top-level metadata.
 const REPOSITORY_IN_USE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -26,11 +26,11 @@ const PLANNED_FILES_MAX: usize = 20_000;
 
 /// Maps the name of each package that clients have requested, in the form that [`package_name_from_path`] returns, to
 /// its request count. Older requests weigh less in that count.
-pub type RequestCounts = BTreeMap<String, f64>;
+pub(crate) type RequestCounts = BTreeMap<String, f64>;
 
 /// The packages to prefetch, and the size limit of the prefetch plan.
 #[derive(Debug, Clone, Copy)]
-pub struct PlanOptions<'w> {
+pub(crate) struct PlanOptions<'w> {
     pub requests: &'w RequestCounts,
     /// The maximum number of popular packages that are kept up to date.
     pub popular_max: usize,
@@ -44,7 +44,7 @@ pub struct PlanOptions<'w> {
 
 /// A file that the prefetch plan selects for download.
 #[derive(Debug, Clone, PartialEq)]
-pub struct PlannedFile {
+pub(crate) struct PlannedFile {
     pub url: Url,
     /// The package as `NAME:ARCHITECTURE`, or the file name of an image.
     pub name: String,
@@ -59,7 +59,7 @@ pub struct PlannedFile {
 
 /// The reason why a file is in the prefetch plan.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum PrefetchReason {
+pub(crate) enum PrefetchReason {
     /// The file is a new version of a popular package. The value is the package's time-weighted request count.
     Popular(f64),
     /// The file matches an entry in `prepopulate`.
@@ -70,7 +70,7 @@ pub enum PrefetchReason {
 
 /// The files to prefetch, and the requested packages that could not be found.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct PrefetchPlan {
+pub(crate) struct PrefetchPlan {
     /// The files to download, highest priority first and without duplicates.
     pub files: Vec<PlannedFile>,
     /// Descriptions of the packages that no repository in use has. For a dependency, this includes the package that
@@ -86,7 +86,7 @@ pub(super) fn is_repository_in_use(view: &RepositoryView, now: Timestamp) -> boo
 }
 
 /// Builds the prefetch plan. This reads every package of the repositories in use, and blocks on the disk.
-pub fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, now: Timestamp) -> PrefetchPlan {
+pub(crate) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, now: Timestamp) -> PrefetchPlan {
     let in_use: Vec<&RepositoryView> = views.iter().filter(|view| is_repository_in_use(view, now)).collect();
     let (upgrades, is_complete) = upgrades::plan_upgrades(&in_use, options.requests, options.popular_max);
     let (listed, missing) = prepopulate::plan_prepopulate_packages(&in_use, options.listed, options.is_for_outage);

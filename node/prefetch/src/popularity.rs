@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use imirror_protocol::{COUNTER_UNITS_PER_REQUEST, NodeId};
 
 use super::plan::RequestCounts;
-use crate::os::clock::Timestamp;
 
 /// How long the counts of a peer that no longer responds are still used. A node may be switched off at night or over a
 /// weekend, and its clients still need their updates afterwards.
@@ -66,8 +66,8 @@ mod tests {
     fn counts_of_all_nodes_are_added_until_a_silent_peer_expires() {
         let once = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), COUNTER_UNITS_PER_REQUEST)).collect();
         let day = |day: u64| Timestamp(day * 24 * 3600 * 1000);
-        let first = NodeId(crate::os::entropy::random_bytes());
-        let second = NodeId(crate::os::entropy::random_bytes());
+        let first = NodeId(imirror_base::os::entropy::random_bytes());
+        let second = NodeId(imirror_base::os::entropy::random_bytes());
         let totals = |peers: &PeerRequestCounts| {
             let gossiped = [("a".to_owned(), 2.0), ("old".to_owned(), 5.0)];
             peers.site_totals(&once(&["a"]), gossiped).into_values().collect::<Vec<_>>()

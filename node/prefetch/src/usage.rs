@@ -4,17 +4,17 @@ use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
+use imirror_cluster::queries::PeerQuery;
+use imirror_cluster::site::{ShortKey, Site, short_key};
+use imirror_content::KeyHash;
+use imirror_telemetry::status::PrefetchedBytes;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::PEER_QUERY_TIMEOUT;
-use crate::cluster::queries::PeerQuery;
-use crate::cluster::site::{ShortKey, Site, short_key};
-use crate::content::KeyHash;
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
-use crate::telemetry::status::PrefetchedBytes;
 
 /// The name of the file in the state directory that holds a [`PrefetchUsage`] as JSON.
 const USAGE_FILE: &str = "prefetched";

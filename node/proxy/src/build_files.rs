@@ -6,30 +6,32 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::header::{LOCATION, SET_COOKIE};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::fault::{Fault, is_temporary_failure};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, ExpectedContent, VersionSelector, is_released};
+use imirror_content::repository::{KnownRepositories, ResolvedUrl};
+use imirror_content::rules::FetchPurpose;
+use imirror_content::rules::build_files::{
+    RecordedStatus, SILENCE_LIMIT, cache_url_for_request, may_be_alias, names_web_page,
+};
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
+use imirror_fetch::{FetchComponents, FetchPlanner, MirrorClient, NodeHandles, PeerFetcher, Purger, copy_into_cache};
 use imirror_protocol::Key;
 use imirror_protocol::download::timeouts;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
+use imirror_store::{NewObjectMetadata, Store};
+use imirror_upstream::{HostHealth, Request, UplinkChecks, UpstreamClient, UpstreamComponents, resolve_reference};
 use tokio::time::timeout;
 
 use super::content::RepositoryContent;
 use super::pass::Forwarder;
 use super::response::CACHE_STATUS;
 use super::{ClientRequest, ProxyResponse, ResponseContent};
-use crate::content::Url;
-use crate::family::{ContentClass, ExpectedContent, VersionSelector, is_released};
-use crate::fault::{Fault, is_temporary_failure};
-use crate::fetch::{FetchComponents, FetchPlanner, MirrorClient, NodeHandles, PeerFetcher, Purger, copy_into_cache};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::repository::{KnownRepositories, ResolvedUrl};
-use crate::rules::FetchPurpose;
-use crate::rules::build_files::{RecordedStatus, SILENCE_LIMIT, cache_url_for_request, may_be_alias, names_web_page};
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::{RequestDirectives, has_html_content_type, status_and_headers_to_cache};
-use crate::store::{NewObjectMetadata, Store};
-use crate::upstream::{HostHealth, Request, UplinkChecks, UpstreamClient, UpstreamComponents, resolve_reference};
 
 /// Serves the files of Maven, Gradle and npm.
 pub(super) struct BuildFiles {

@@ -14,12 +14,12 @@
 //! 2. `family/by_digest.rs` classifies a cache URL as a package with a known digest. The request is then handled like a
 //!    request for any other package, including peers, leases and verification. Go's `h1` digest covers the files in an
 //!    archive, and `protocol/common/src/hashing/go_module.rs` computes that digest while the archive streams.
-//! 3. `store/admission.rs` keeps a very large file from evicting packages.
+//! 3. `store/src/admission.rs` keeps a very large file from evicting packages.
 
 use http::HeaderMap;
+use imirror_content::rules::may_select_content;
 
 use super::{ClientRequest, Proxy, ProxyResponse};
-use crate::rules::may_select_content;
 
 impl Proxy {
     /// Handles a GET or HEAD request for `/by-digest/…`. `request.key` must be the URL under which the file is cached:

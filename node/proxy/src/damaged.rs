@@ -3,22 +3,21 @@
 use std::sync::Arc;
 
 use http::{Method, StatusCode};
-
-use crate::family::VersionSelector;
-use crate::fault::{Cause, Fault};
-use crate::fetch::{
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::family::VersionSelector;
+use imirror_content::repository::{KnownRepositories, ResolvedUrl};
+use imirror_content::rules::version::VersionOrder;
+use imirror_content::rules::{FetchPurpose, FileVersion};
+use imirror_fetch::{
     ActiveDownloads, CachingPolicy, Download, DownloadReader, DownloadStarter, FetchComponents, FetchOutcome,
     FetchPlanner, FetchRequest, MirrorClient, NodeHandles, Rfc9111FetchState, Rfc9111Fetcher, Rfc9111Outcome,
     default_request_headers,
 };
-use crate::repository::{KnownRepositories, ResolvedUrl};
-use crate::rules::version::VersionOrder;
-use crate::rules::{FetchPurpose, FileVersion};
-use crate::snapshots::RepositorySnapshots;
-use crate::store::{CacheEntry, Store};
+use imirror_snapshots::RepositorySnapshots;
+use imirror_store::{CacheEntry, Store};
 
 /// Replaces the object of a response that has already begun.
-pub(crate) struct DamagedObjects {
+pub struct DamagedObjects {
     store: Store,
     repos: Arc<KnownRepositories>,
     downloads: ActiveDownloads,
@@ -40,7 +39,7 @@ impl DamagedObjects {
     ///
     /// # Errors
     /// Fails if the content cannot be downloaded again or has changed upstream.
-    pub(crate) async fn refetch_damaged_object(&self, entry: &Arc<CacheEntry>) -> Result<DownloadReader, Fault> {
+    pub async fn refetch_damaged_object(&self, entry: &Arc<CacheEntry>) -> Result<DownloadReader, Fault> {
         let damage = Fault::new(Cause::Corrupt { object: entry.object.to_string().into() });
         self.store.remove_if_damaged(entry, &damage).await;
         let fetch = self.replacement_fetch_for(entry);

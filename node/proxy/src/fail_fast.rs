@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use http::{HeaderMap, StatusCode};
+use imirror_content::Url;
+use imirror_upstream::HostHealth;
 
 use super::{ProxyResponse, ResponseContent};
-use crate::content::Url;
-use crate::upstream::HostHealth;
 
 /// How long a libostree request waits for a response before the node checks whether upstream is down. This is one
 /// second longer than it takes to mark a host as down.
@@ -35,6 +35,6 @@ pub(super) async fn fail_fast_for_ostree(
     response.filter(is_usable).unwrap_or_else(|| ProxyResponse {
         headers: HeaderMap::new(),
         content: ResponseContent::Empty,
-        ..ProxyResponse::text(StatusCode::NOT_FOUND, "", crate::rules::outcome::Outcome::Pass)
+        ..ProxyResponse::text(StatusCode::NOT_FOUND, "", imirror_content::rules::outcome::Outcome::Pass)
     })
 }

@@ -12,25 +12,24 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::{AGE, DATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_cluster::site::{ObjectRequestCounter, Site};
+use imirror_content::family::{ContentClass, classify_url, package_name_with_arch};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::access::RequestedUrl;
+use imirror_content::rules::copies::{Permit, Requirement, judge_at};
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::quirks::is_above_repository_base;
+use imirror_content::{Digest, KeyHash, Url, rules};
+use imirror_fetch::{NodeHandles, facts_of_entry};
 use imirror_protocol::download::timeouts;
+use imirror_snapshots::{ClientRefreshes, WaitingRequest};
+use imirror_store::{HotObject, Store};
 use quick_cache::Equivalent;
 use quick_cache::sync::Cache;
 use tokio::time::Instant;
 
 use super::{ClientConnection, ClientRequest, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent};
-use crate::cluster::site::{ObjectRequestCounter, Site};
-use crate::content::{Digest, KeyHash, Url};
-use crate::family::{ContentClass, classify_url, package_name_with_arch};
-use crate::fetch::{NodeHandles, facts_of_entry};
-use crate::os::clock::{Clock, Timestamp};
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules;
-use crate::rules::access::RequestedUrl;
-use crate::rules::copies::{Permit, Requirement, judge_at};
-use crate::rules::outcome::Outcome;
-use crate::rules::quirks::is_above_repository_base;
-use crate::snapshots::{ClientRefreshes, WaitingRequest};
-use crate::store::{HotObject, Store};
 
 /// Maximum number of request lines for which a prepared response to a cache hit is kept. Each uses about a kilobyte.
 const FAST_PATH_ENTRIES_MAX: usize = 8192;

@@ -1,9 +1,9 @@
 //! The cache URLs of entries that the node generates itself, such as rewritten Python index pages. These URLs are never
 //! requested from upstream.
 
-use crate::content::Url;
-use crate::family::{RegistryPath, ResourceKind};
-use crate::fault::Fault;
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::family::{RegistryPath, ResourceKind};
 
 /// A cache entry that the node generates itself, and stores under a URL with an additional query string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,8 +9,8 @@
 //! MIRROR is `HOST/PATH` or `HTTPS///HOST/PATH`. Nothing is encoded, so that a shell script can build these URLs, and the
 //! package manager can still expand its variables in them.
 
-use crate::content::{Algorithm, Digest, Url};
-use crate::fault::Fault;
+use imirror_base::fault::Fault;
+use imirror_content::{Algorithm, Digest, Url};
 
 const KEPT_MIRRORS_MAX: usize = 8;
 

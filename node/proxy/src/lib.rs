@@ -18,6 +18,9 @@
 //!
 //! The last two stages serve a running download through `copies/unfinished.rs`, which forwards a range if the file is
 //! incomplete.
+//!
+//! `registries/`, `python_index/` and `logins/` are further routes, which the server calls directly.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 mod build_files;
 mod by_digest;
@@ -28,12 +31,15 @@ mod fail_fast;
 mod fast_path;
 mod generated;
 pub mod hook_target;
+pub mod logins;
 mod operator;
 mod pass;
 pub mod privacy;
+pub mod python_index;
 mod queue_redirect;
-pub mod range;
+mod range;
 pub mod read_ahead;
+pub mod registries;
 mod request;
 mod responder;
 mod response;
@@ -48,28 +54,29 @@ use futures_util::future::BoxFuture;
 use http::Method;
 use http::header::USER_AGENT;
 
-pub use crate::snapshots::ClientConnection;
-pub(crate) use content::StatedRepomd;
-pub use fast_path::{FastPathCache, FastPathEntry, FastPathHit, RequestLine, RequestLineRef};
+pub use content::StatedRepomd;
+pub(crate) use fast_path::{FastPathCache, RequestLine};
+pub use fast_path::{FastPathEntry, FastPathHit, RequestLineRef};
 pub(crate) use generated::GeneratedCacheEntryKind;
-pub use range::{BodySegment, RemainingBodySegments};
+pub use imirror_snapshots::ClientConnection;
+pub use range::RemainingBodySegments;
 pub use request::ClientRequest;
 pub(crate) use responder::Responder;
 pub use response::{ProxyResponse, ResponseContent, StoredContent};
 
-use crate::family::{ContentClass, Family, classify_url, is_libostree};
-use crate::fault::Fault;
-use crate::fetch::{FetchComponents, NodeHandles};
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules::build_files::own_label;
-use crate::rules::{carries_credentials, may_select_content};
-use crate::snapshots::RepositorySnapshots;
-use crate::upstream::{HostHealth, RequestBody};
 use build_files::BuildFiles;
 use content::RepositoryContent;
 use copies::CopyFinder;
 use damaged::DamagedObjects;
 use fail_fast::fail_fast_for_ostree;
+use imirror_base::fault::Fault;
+use imirror_content::family::{ContentClass, Family, classify_url, is_libostree};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::build_files::own_label;
+use imirror_content::rules::{carries_credentials, may_select_content};
+use imirror_fetch::{FetchComponents, NodeHandles};
+use imirror_snapshots::RepositorySnapshots;
+use imirror_upstream::{HostHealth, RequestBody};
 use operator::CacheOperator;
 use pass::Forwarder;
 use rfc9111::OtherContent;
@@ -80,14 +87,14 @@ pub struct Proxy {
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
     host_health: Arc<HostHealth>,
-    pub(crate) responder: Arc<Responder>,
+    pub responder: Arc<Responder>,
     pub(crate) forwarder: Arc<Forwarder>,
     finder: Arc<CopyFinder>,
-    pub(crate) content: Arc<RepositoryContent>,
+    pub content: Arc<RepositoryContent>,
     build_files: Arc<BuildFiles>,
     other: Arc<OtherContent>,
-    pub(crate) operator: Arc<CacheOperator>,
-    pub(crate) damaged: Arc<DamagedObjects>,
+    pub operator: Arc<CacheOperator>,
+    pub damaged: Arc<DamagedObjects>,
 }
 
 impl Proxy {

@@ -5,29 +5,28 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_cluster::site::Site;
+use imirror_content::family::{ContentClass, ExpectedContent, classify_url};
+use imirror_content::repository::KnownRepositories;
+use imirror_content::rules::build_files::all_cache_urls;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::{CacheDecision, FetchPurpose};
+use imirror_content::{Digest, KeyHash, Url};
+use imirror_fetch::{ActiveDownloads, FetchComponents, FetchPlanner, NodeHandles, Purger, StoredCopies, UsableCopy};
 use imirror_protocol::Key;
 use imirror_protocol::message::{self, KEYS_PER_PURGE_MAX, PURGE_PREFIX_BYTES_MAX, PurgeTarget};
 use imirror_protocol::wire::{BoundedBytes, BoundedVec};
+use imirror_snapshots::RepositorySnapshots;
+use imirror_store::{CacheEntry, Store};
+use imirror_telemetry::status::PurgeSummary;
 
 use super::GeneratedCacheEntryKind;
 use super::rfc9111::OtherContent;
 use super::spelling::common_spellings;
-use crate::cluster::site::Site;
-use crate::content::{Digest, KeyHash, Url};
-use crate::family::{ContentClass, ExpectedContent, classify_url};
-use crate::fault::Fault;
-use crate::fetch::{ActiveDownloads, FetchComponents, FetchPlanner, NodeHandles, Purger, StoredCopies, UsableCopy};
-use crate::repository::KnownRepositories;
-use crate::rules::CacheDecision;
-use crate::rules::FetchPurpose;
-use crate::rules::build_files::all_cache_urls;
-use crate::rules::packages::RequestDirectives;
-use crate::snapshots::RepositorySnapshots;
-use crate::store::{CacheEntry, Store};
-use crate::telemetry::status::PurgeSummary;
 
 /// Responds to the queries and commands of administrators and of Squid.
-pub(crate) struct CacheOperator {
+pub struct CacheOperator {
     store: Store,
     site: Site,
     repos: Arc<KnownRepositories>,
@@ -53,10 +52,7 @@ impl CacheOperator {
 
     /// Explains how a request for the URL `key` would be served. Returns the expected type and digest of the file, its
     /// cache entry if there is one, and a description for the operator.
-    pub(crate) async fn explain_cache_decision(
-        &self,
-        key: &Url,
-    ) -> (ExpectedContent, Option<Arc<CacheEntry>>, &'static str) {
+    pub async fn explain_cache_decision(&self, key: &Url) -> (ExpectedContent, Option<Arc<CacheEntry>>, &'static str) {
         let classification = self.repos.classify(key);
         let mut expected = classification.expected_content();
         let uses_rfc9111 = !expected.class.is_repository_content() && self.other.is_cached;
@@ -91,7 +87,7 @@ impl CacheOperator {
     /// Returns whether `key` could be served without upstream: from the cache, a running download or a peer. Peers are
     /// not contacted. The summaries of their caches that this node holds are searched instead, which gives a wrong
     /// result about once in a few thousand lookups.
-    pub(crate) async fn can_serve_without_upstream(&self, key: &Url) -> bool {
+    pub async fn can_serve_without_upstream(&self, key: &Url) -> bool {
         let classification = self.repos.classify(key);
         if !classification.class.is_repository_content() {
             return matches!(
@@ -120,7 +116,7 @@ impl CacheOperator {
     /// # Errors
     /// Fails if the URL is too long, or if this node's cache cannot be updated. In the second case, the other nodes
     /// still receive the purge.
-    pub(crate) async fn purge(&self, url: &Url, is_prefix: bool) -> Result<PurgeSummary, Fault> {
+    pub async fn purge(&self, url: &Url, is_prefix: bool) -> Result<PurgeSummary, Fault> {
         let site = &self.site;
         let mut summary = PurgeSummary::default();
         let mut peers_with_objects = 0;

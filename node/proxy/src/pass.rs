@@ -7,20 +7,20 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{ALLOW, HeaderName, MAX_FORWARDS, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_content::family::classify_url;
+use imirror_content::repository::KnownRepositories;
+use imirror_content::rules::copies::Requirement;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::resume::ContentRange;
+use imirror_fetch::{DownloadReader, DownloadStarter, FetchComponents, FetchPlanner, MirrorClient, NodeHandles};
+use imirror_snapshots::ServedMetadata;
+use imirror_upstream::{Request, RequestBody, Timeouts, UpstreamClient, UpstreamComponents, UpstreamResponse};
 
 use super::privacy::has_credentials;
 use super::{ClientRequest, ProxyResponse, RemainingBodySegments, Responder, ResponseContent};
-use crate::family::classify_url;
-use crate::fault::Fault;
-use crate::fetch::{DownloadReader, DownloadStarter, FetchComponents, FetchPlanner, MirrorClient, NodeHandles};
-use crate::repository::KnownRepositories;
-use crate::rules::copies::Requirement;
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::RequestDirectives;
-use crate::rules::resume::ContentRange;
-use crate::snapshots::ServedMetadata;
-use crate::upstream::{Request, RequestBody, Timeouts, UpstreamClient, UpstreamComponents, UpstreamResponse};
 
 /// Timeout for the headers of a pass-through response and for stalls in its body, similar to that of other proxies.
 const PASS_THROUGH_TIMEOUT: Duration = Duration::from_secs(60);

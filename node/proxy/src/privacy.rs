@@ -1,9 +1,8 @@
 //! Decides which requests the web UI may name. Every permitted client can read the web UI.
 
 use http::HeaderMap;
-
-use crate::fault::Fault;
-use crate::rules::carries_credentials;
+use imirror_base::fault::Fault;
+use imirror_content::rules::carries_credentials;
 
 /// Returns whether the request has credentials. Such a request is private even if it is for repository content.
 pub fn has_credentials(headers: &HeaderMap) -> bool {

@@ -10,12 +10,12 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::header::{CACHE_CONTROL, LOCATION, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
+use imirror_base::os::tasks;
+use imirror_content::family::package_manager_for_user_agent;
+use imirror_content::rules::outcome::Outcome;
 use tokio::time::timeout;
 
 use super::{ClientRequest, ProxyResponse};
-use crate::family::package_manager_for_user_agent;
-use crate::os::tasks;
-use crate::rules::outcome::Outcome;
 
 /// How long a request waits before it is redirected.
 const REDIRECT_DELAY: Duration = Duration::from_secs(20);
@@ -57,8 +57,8 @@ pub(super) async fn redirect_while_queued(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::Url;
-    use crate::upstream::Requester;
+    use imirror_content::Url;
+    use imirror_upstream::Requester;
     use tokio::sync::oneshot;
     use tokio::time::sleep;
 

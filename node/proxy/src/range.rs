@@ -10,7 +10,7 @@ use bytes::Bytes;
 ///
 /// Returns `None` if the body would be longer than the whole content, which should then be sent instead (RFC 9110,
 /// sections 14.2 and 17.15).
-pub fn multipart_body(
+pub(crate) fn multipart_body(
     ranges: &[Range<u64>],
     total: u64,
     content_type: Option<&str>,
@@ -37,7 +37,7 @@ pub fn multipart_body(
 
 /// A part of a response body: literal text or a range of the content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BodySegment {
+pub(crate) enum BodySegment {
     Text(Bytes),
     Data(Range<u64>),
 }
@@ -51,7 +51,7 @@ pub struct RemainingBodySegments {
 }
 
 impl RemainingBodySegments {
-    pub fn range(range: Range<u64>) -> Self {
+    pub(crate) fn range(range: Range<u64>) -> Self {
         Self { current: range, rest: VecDeque::new() }
     }
 
@@ -60,7 +60,7 @@ impl RemainingBodySegments {
         Self::range(0..length.unwrap_or(u64::MAX))
     }
 
-    pub fn multipart(segments: impl IntoIterator<Item = BodySegment>) -> Self {
+    pub(crate) fn multipart(segments: impl IntoIterator<Item = BodySegment>) -> Self {
         Self { current: 0..0, rest: segments.into_iter().collect() }
     }
 

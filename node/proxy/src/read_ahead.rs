@@ -1,5 +1,5 @@
 //! Limits for read-ahead, which starts the downloads for a client's pipelined requests before the earlier responses
-//! have been sent (`server/pipeline.rs`).
+//! have been sent (`server/src/pipeline.rs`).
 //!
 //! Read-ahead hides round trips. It gains nothing on a link that is already full, where it would only slow down the
 //! response that the client is waiting for. Each connection therefore has a `ReadAheadWindow` that adapts to the link,
@@ -11,11 +11,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http::StatusCode;
+use imirror_fetch::Download;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{ProxyResponse, ResponseContent};
-use crate::fetch::Download;
 
 /// Maximum number of files that one client connection reads ahead, and that the node reads ahead from peers. Each
 /// download takes a file, and may take one of the streams that a peer allows.

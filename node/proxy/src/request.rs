@@ -4,18 +4,18 @@ use std::borrow::Cow;
 
 use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
 use http::{HeaderMap, Method};
+use imirror_content::family::ExpectedContent;
+use imirror_content::repository::ResolvedUrl;
+use imirror_content::rules::conditional::{self, PreconditionResult};
+use imirror_content::rules::copies::{Permit, Requirement};
+use imirror_content::rules::reading::ReaderDescription;
+use imirror_content::rules::{FetchPurpose, hops};
+use imirror_content::{Digest, Url};
+use imirror_fetch::{FetchPlanner, FetchRequest};
+use imirror_store::CacheEntry;
+use imirror_upstream::{Requester, package_manager_user_agent};
 
 use super::{ClientConnection, RequestLine};
-use crate::content::{Digest, Url};
-use crate::family::ExpectedContent;
-use crate::fetch::{FetchPlanner, FetchRequest};
-use crate::repository::ResolvedUrl;
-use crate::rules::conditional::{self, PreconditionResult};
-use crate::rules::copies::{Permit, Requirement};
-use crate::rules::reading::ReaderDescription;
-use crate::rules::{FetchPurpose, hops};
-use crate::store::CacheEntry;
-use crate::upstream::{Requester, package_manager_user_agent};
 
 /// A client request whose target has been resolved to a cache key and upstream URLs.
 #[derive(Clone)]
@@ -60,7 +60,7 @@ impl ClientRequest {
     }
 
     /// Returns this request as a GET without ranges and conditions.
-    pub(crate) fn as_unconditional_get(&self) -> Self {
+    pub fn as_unconditional_get(&self) -> Self {
         let mut whole = Self { method: Method::GET, line: None, ..self.clone() };
         for name in [RANGE, IF_RANGE, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE] {
             whole.headers.remove(name);

@@ -10,20 +10,20 @@ use http::header::{
     RETRY_AFTER,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::CachedDateHeader;
 use imirror_common::privacy::redact_login;
+use imirror_content::Url;
+use imirror_content::rules::copies::Permit;
+use imirror_content::rules::hops::append_via;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::version::has_several_etags;
+use imirror_fetch::{Download, DownloadReader};
+use imirror_store::{Blob, CacheEntry, CachedResponseHead, Store};
+use imirror_upstream::UpstreamBody;
 
 use super::pass::UncachedStream;
 use super::{ClientRequest, RemainingBodySegments};
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::fetch::{Download, DownloadReader};
-use crate::os::clock::CachedDateHeader;
-use crate::rules::copies::Permit;
-use crate::rules::hops::append_via;
-use crate::rules::outcome::Outcome;
-use crate::rules::version::has_several_etags;
-use crate::store::{Blob, CacheEntry, CachedResponseHead, Store};
-use crate::upstream::UpstreamBody;
 
 /// `Cache-Status` (RFC 9211).
 pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
@@ -63,7 +63,7 @@ pub enum ResponseContent {
 
 impl ResponseContent {
     /// Returns the download or stream from which the body comes, if any.
-    pub(crate) fn download(&self) -> Option<&Arc<Download>> {
+    pub fn download(&self) -> Option<&Arc<Download>> {
         match self {
             Self::Partial(reader, ..) => Some(&reader.download),
             Self::Streamed(stream, _) => Some(&stream.reader().download),
@@ -72,7 +72,7 @@ impl ResponseContent {
     }
 
     /// Returns the reader of the download or stream from which the body comes, if any.
-    pub(crate) fn reader_mut(&mut self) -> Option<&mut DownloadReader> {
+    pub fn reader_mut(&mut self) -> Option<&mut DownloadReader> {
         match self {
             Self::Partial(reader, ..) => Some(reader),
             Self::Streamed(stream, _) => Some(stream.reader_mut()),
@@ -202,7 +202,7 @@ pub(super) fn response_headers_from_cached(
 ) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(head.headers.len() + 6);
     headers.extend(head.headers.clone());
-    headers.remove(crate::rules::supplier::SUPPLIER_HEADER);
+    headers.remove(imirror_content::rules::supplier::SUPPLIER_HEADER);
     // Remove the cached `Date`. This node's HTTP server adds the current date, and `Age` tells how old the content is.
     headers.remove(DATE);
     append_via(&mut headers, via);

@@ -6,32 +6,34 @@ use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, DATE, IF_MATCH, IF_UNMODIFIED_SINCE, VIA};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::config::NonRepositoryContentPolicy;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_cluster::site::Site;
+use imirror_content::Url;
+use imirror_content::family::{cache_key_url, classify_url};
+use imirror_content::repository::{KnownRepositories, ResolvedUrl};
+use imirror_content::rules::build_files::all_cache_urls;
+use imirror_content::rules::cache_control::Directives;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::{
+    self, CacheDecision, FetchPurpose, FileVersion, RevalidationFailure, StoredResponse, Variants,
+};
+use imirror_fetch::{
+    ActiveDownloads, CachingPolicy, Download, FetchComponents, FetchPlanner, FetchRequest, NodeHandles, Purger,
+    Rfc9111FetchState, Rfc9111Fetcher, Rfc9111Outcome, SharedOutcome, StoredCopies,
+};
 use imirror_protocol::Key;
 use imirror_protocol::message::{KEYS_PER_PURGE_MAX, PurgeTarget};
 use imirror_protocol::wire::BoundedVec;
+use imirror_store::{CacheEntry, Store};
+use imirror_upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 
 use super::pass::Forwarder;
 use super::responder::outcome_of_download;
 use super::{ClientRequest, ProxyResponse, Responder, StoredContent};
-use crate::cluster::site::Site;
-use crate::config::NonRepositoryContentPolicy;
-use crate::content::Url;
-use crate::family::{cache_key_url, classify_url};
-use crate::fault::Fault;
-use crate::fetch::{
-    ActiveDownloads, CachingPolicy, Download, FetchComponents, FetchPlanner, FetchRequest, NodeHandles, Purger,
-    Rfc9111FetchState, Rfc9111Fetcher, Rfc9111Outcome, SharedOutcome, StoredCopies,
-};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::repository::{KnownRepositories, ResolvedUrl};
-use crate::rules::build_files::all_cache_urls;
-use crate::rules::cache_control::Directives;
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::RequestDirectives;
-use crate::rules::{self, CacheDecision, FetchPurpose, FileVersion, RevalidationFailure, StoredResponse, Variants};
-use crate::store::{CacheEntry, Store};
-use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 
 /// Maximum number of times that a request repeats its cache lookup because a concurrent fetch changed the cache or
 /// fetched another variant. After that, the request bypasses the cache.
@@ -365,7 +367,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::proxy::tests::ProxyWithUpstream;
+    use crate::tests::ProxyWithUpstream;
 
     #[tokio::test]
     async fn entry_revalidated_since_lookup_is_not_fetched_again() {

@@ -4,7 +4,7 @@
 
 use std::fmt::Write;
 
-use crate::content::Url;
+use imirror_content::Url;
 
 /// The characters in a path that only some clients percent-encode.
 const OPTIONALLY_ENCODED: &str = "~+^:@,;=&$!*'()";

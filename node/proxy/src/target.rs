@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use http::header::{HOST, VIA};
 use http::uri::Uri;
 use http::{HeaderMap, HeaderValue, Method};
+use imirror_base::fault::Fault;
 use imirror_common::by_digest::{self, DigestRequest};
 use imirror_common::privacy::redact_login;
+use imirror_content::{Algorithm, Digest, Url};
 
 use super::hook_target::HookTarget;
-use crate::content::{Algorithm, Digest, Url};
-use crate::fault::Fault;
 
 /// The resource that a request addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]

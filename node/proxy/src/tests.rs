@@ -4,6 +4,14 @@ use std::collections::BTreeMap;
 
 use http::HeaderMap;
 use http::header::{HeaderName, IF_MODIFIED_SINCE, LAST_MODIFIED, RANGE};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::tasks;
+use imirror_content::Url;
+use imirror_content::family::cache_key_url;
+use imirror_content::rules::outcome::Outcome;
+use imirror_fetch::UpdateDelayReason;
+use imirror_fetch::fixtures::handles_caching_in;
+use imirror_upstream::Requester;
 use parking_lot::Mutex;
 use sha2::Digest as _;
 use tempfile::TempDir;
@@ -11,14 +19,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::content::Url;
-use crate::family::cache_key_url;
-use crate::fetch::UpdateDelayReason;
-use crate::fetch::fixtures::handles_caching_in;
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::tasks;
-use crate::rules::outcome::Outcome;
-use crate::upstream::Requester;
 
 const RELEASE_PATH: &str = "/d/dists/s/InRelease";
 const PACKAGES_PATH: &str = "/d/dists/s/main/binary-amd64/Packages";

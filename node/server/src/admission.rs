@@ -3,19 +3,19 @@
 use std::net::IpAddr;
 
 use http::{HeaderMap, Method};
+use imirror_base::fault::Fault;
+use imirror_cluster::description::decode_object_metadata;
+use imirror_cluster::site::Site;
+use imirror_content::family::{ContentClass, classify_url, has_maven_layout};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
+use imirror_content::rules::access::{AccessRequest, Admitted, Content, IMPORTED_PACKAGES_HOST, Referral, Route};
+use imirror_content::rules::build_files::may_leave_its_directory;
+use imirror_content::{KeyHash, Url};
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::DelegatedDownload;
+use imirror_upstream::Routes;
 
 use super::client::ClientService;
-use crate::cluster::description::decode_object_metadata;
-use crate::cluster::site::Site;
-use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, classify_url, has_maven_layout};
-use crate::fault::Fault;
-use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::rules::access::{AccessRequest, Admitted, Content, IMPORTED_PACKAGES_HOST, Referral, Route};
-use crate::rules::build_files::may_leave_its_directory;
-use crate::upstream::Routes;
 
 /// How a client has asked for a file.
 pub(super) struct NamedFile {

@@ -12,13 +12,13 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http_body::{Body, Frame, SizeHint};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::turns;
+use imirror_fetch::DownloadReader;
+use imirror_proxy::{Proxy, RemainingBodySegments, ResponseContent, StoredContent};
+use imirror_upstream::UpstreamBody;
 
 use super::meter::ResponseRecorder;
-use crate::fault::{Cause, Fault};
-use crate::fetch::DownloadReader;
-use crate::os::turns;
-use crate::proxy::{Proxy, RemainingBodySegments, ResponseContent, StoredContent};
-use crate::upstream::UpstreamBody;
 
 /// Maximum size of one chunk of a response body. Large chunks need fewer system calls, but a very large chunk would
 /// delay the other clients on the same thread.

@@ -18,7 +18,35 @@ use hyper::ext::ReasonPhrase;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use imirror_base::config;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::sendfile::{SendfileQueue, SendfileStream};
+use imirror_base::os::{net, tasks};
+use imirror_cluster::site::Site;
 use imirror_common::privacy::redact_login;
+use imirror_content::family::package_manager_for_user_agent;
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::access::PRIVATE_PATH;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
+use imirror_fetch::SilenceWatch;
+use imirror_proxy::logins::Logins;
+use imirror_proxy::privacy::has_credentials;
+use imirror_proxy::python_index::PythonIndexPages;
+use imirror_proxy::read_ahead::ReadAheadLimiter;
+use imirror_proxy::registries::RegistryCache;
+use imirror_proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
+use imirror_snapshots::RepositorySnapshots;
+use imirror_store::Store;
+use imirror_telemetry::Telemetry;
+use imirror_upstream::mirror_lists::{CountmeReporter, MirrorListRefresher};
+use imirror_upstream::{
+    Connector, HostHealth, HttpTransport, RequestOrder, Routes, UnadmittedRequester, UplinkChecks, UpstreamClient,
+    identify_client, original_parallelism,
+};
+use imirror_web::backend::NodeQueries;
+use imirror_web::queries::percent_decode;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -35,34 +63,6 @@ use super::meter::{RequestTarget, ResponseRecorder};
 use super::peeking_stream::RequestPeekingStream;
 use super::pipeline::RequestPipeline;
 use super::redirected::HostIsNodeCache;
-use crate::cluster::site::Site;
-use crate::config;
-use crate::family::package_manager_for_user_agent;
-use crate::fault::{Cause, Fault};
-use crate::fetch::SilenceWatch;
-use crate::logins::Logins;
-use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
-use crate::os::clock::Clock;
-use crate::os::sendfile::{SendfileQueue, SendfileStream};
-use crate::os::{net, tasks};
-use crate::proxy::privacy::has_credentials;
-use crate::proxy::read_ahead::ReadAheadLimiter;
-use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
-use crate::python_index::PythonIndexPages;
-use crate::registries::RegistryCache;
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules::access::PRIVATE_PATH;
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::outcome::{Outcome, RequestedContentKind};
-use crate::snapshots::RepositorySnapshots;
-use crate::store::Store;
-use crate::telemetry::Telemetry;
-use crate::upstream::{
-    Connector, HostHealth, HttpTransport, RequestOrder, Routes, UnadmittedRequester, UplinkChecks, UpstreamClient,
-    identify_client, original_parallelism,
-};
-use crate::web::backend::NodeQueries;
-use crate::web::queries::percent_decode;
 
 /// Maximum number of concurrent client connections.
 const CLIENT_CONNECTIONS_MAX: usize = 8192;
@@ -117,17 +117,17 @@ pub struct ClientService {
     pub python_pages: Arc<PythonIndexPages>,
     pub logins: Arc<Logins>,
     pub snapshots: RepositorySnapshots,
-    pub(crate) store: Store,
-    pub(crate) routes: Arc<Routes>,
-    pub(crate) host_health: Arc<HostHealth>,
-    pub(crate) connector: Arc<Connector>,
-    pub(crate) transport: Arc<HttpTransport>,
-    pub(crate) upstreams: Arc<UpstreamClient>,
-    pub(crate) uplink_checks: Arc<UplinkChecks>,
-    pub(crate) site: Site,
-    pub(crate) generations: Arc<MetadataGenerations>,
-    pub(crate) hops: Arc<NodeHeaderIdentity>,
-    pub(crate) silence: Arc<SilenceWatch>,
+    pub store: Store,
+    pub routes: Arc<Routes>,
+    pub host_health: Arc<HostHealth>,
+    pub connector: Arc<Connector>,
+    pub transport: Arc<HttpTransport>,
+    pub upstreams: Arc<UpstreamClient>,
+    pub uplink_checks: Arc<UplinkChecks>,
+    pub site: Site,
+    pub generations: Arc<MetadataGenerations>,
+    pub hops: Arc<NodeHeaderIdentity>,
+    pub silence: Arc<SilenceWatch>,
     pub always_serve_stale: bool,
     pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,

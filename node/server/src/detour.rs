@@ -12,24 +12,23 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use imirror_base::config::HostPort;
+use imirror_base::fault::Fault;
+use imirror_cluster::links::PeerStream;
+use imirror_cluster::site::{DetourPurpose, DetourRequest, Site};
+use imirror_content::Url;
+use imirror_content::family::RegistryPath;
+use imirror_content::rules::access::{AccessRequest, Admitted, Content, Route, Secret, is_private_address};
+use imirror_content::rules::hops::NodeHeaderIdentity;
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::RequestingClient;
-
-use crate::cluster::links::PeerStream;
-use crate::cluster::site::{DetourPurpose, DetourRequest, Site};
-use crate::config::HostPort;
-use crate::content::Url;
-use crate::family::RegistryPath;
-use crate::fault::Fault;
-use crate::rules::access::{AccessRequest, Admitted, Content, Route, Secret, is_private_address};
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::upstream::{
+use imirror_upstream::{
     HttpTransport, Request, RequestBody, Routes, Timeouts, UnadmittedRequester, UpstreamBody, UpstreamResponse,
 };
-use crate::web::response::text_response;
+use imirror_web::response::text_response;
 
 /// Serves one detour. Returns `None` if this node declines it, or if it is interrupted.
-pub(crate) async fn serve_detour(
+pub async fn serve_detour(
     routes: &Routes,
     transport: &HttpTransport,
     site: &Site,

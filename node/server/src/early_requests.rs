@@ -20,24 +20,24 @@ use std::time::Duration;
 
 use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, RANGE};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_content::family::{ContentClass, Family, classify_url};
+use imirror_content::repository::signature::MetadataSignature;
+use imirror_content::rules::carries_credentials;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::{KeyHash, Url};
 use imirror_protocol::download::timeouts::SILENT_MIRROR;
+use imirror_proxy::hook_target::HookRun;
+use imirror_proxy::{ClientRequest, ProxyResponse, ResponseContent};
+use imirror_upstream::run_of_request;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use super::client::ClientService;
 use super::hook_urls::{MirrorAttempt, top_level_metadata_for_optional_file};
 use super::stale_metadata::is_unconfirmed;
-use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, Family, classify_url};
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
-use crate::proxy::hook_target::HookRun;
-use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent};
-use crate::repository::signature::MetadataSignature;
-use crate::rules::carries_credentials;
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::RequestDirectives;
-use crate::upstream::run_of_request;
 
 /// How long after an early request its response can be used. A command may wait at a prompt for hours.
 const LIFETIME: Duration = Duration::from_secs(60);

@@ -1,6 +1,6 @@
 //! The fast path, which serves simple requests for recently used cached files without going through hyper.
 //!
-//! A response needs only a lookup of the request line (`proxy/fast_path.rs`) and two writes: the pre-rendered headers,
+//! A response needs only a lookup of the request line (`proxy/src/fast_path.rs`) and two writes: the pre-rendered headers,
 //! and the object with `sendfile`. An idle connection holds no buffer. A connection's first package waits for the
 //! revalidation of its top-level metadata, like any other request.
 //!
@@ -22,6 +22,10 @@ use futures_util::future::BoxFuture;
 use http::header::{CONTENT_LENGTH, HeaderName, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method};
 use httparse::{Header, Status};
+use imirror_base::os::clock::{CachedDateHeader, Timestamp};
+use imirror_base::os::sendfile::SendfileStream;
+use imirror_proxy::{FastPathHit, RequestLineRef};
+use imirror_store::{Blob, VerifiedBytesLocation};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep};
@@ -29,10 +33,6 @@ use tokio::time::{Instant, Sleep};
 use super::client::{ClientConnectionState, needs_keep_alive_header};
 use super::connection_limit::{ConnectionLimiter, IDLE_TIMEOUT_AT_CONNECTION_LIMIT};
 use super::meter::ResponseRecorder;
-use crate::os::clock::{CachedDateHeader, Timestamp};
-use crate::os::sendfile::SendfileStream;
-use crate::proxy::{FastPathHit, RequestLineRef};
-use crate::store::{Blob, VerifiedBytesLocation};
 
 /// Size of the buffer into which the fast path reads requests. A request that does not fit is left to hyper, the
 /// general HTTP server.

@@ -11,6 +11,17 @@ use std::time::Duration;
 use http::header::{CACHE_CONTROL, LOCATION};
 use http::{HeaderValue, Method, Request, StatusCode};
 use hyper::body::Incoming;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, Family, classify_url, signed_package};
+use imirror_content::repository::signature::MetadataSignature;
+use imirror_content::repository::{ResolvedUrl, root};
+use imirror_content::rules::access::Route;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_proxy::hook_target::{HookRun, HookTarget};
+use imirror_proxy::{ClientRequest, ProxyResponse};
 use tokio::time::timeout;
 
 use super::admission::NamedFile;
@@ -19,17 +30,6 @@ use super::early_requests::can_be_requested_early;
 use super::meter::ResponseRecorder;
 use super::run_reports::RunEvent;
 use super::stale_metadata::is_unconfirmed;
-use crate::content::Url;
-use crate::family::{ContentClass, Family, classify_url, signed_package};
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::proxy::hook_target::{HookRun, HookTarget};
-use crate::proxy::{ClientRequest, ProxyResponse};
-use crate::repository::signature::MetadataSignature;
-use crate::repository::{ResolvedUrl, root};
-use crate::rules::access::Route;
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::RequestDirectives;
 
 /// How long a mirror may be silent before a request for its top-level metadata is redirected. pacman gives up after ten
 /// seconds, and would then skip a mirror that is silent only for the node.

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use imirror_base::os::sendfile::SendfileQueue;
 use tokio::io::DuplexStream;
 
 use super::client::{ClientConnectionState, ClientService};
-use crate::os::sendfile::SendfileQueue;
 
 impl ClientService {
     /// Serves the requests on `stream` as if `client` had connected to the address `local`.
-    pub(crate) async fn serve_in_memory(self: Arc<Self>, stream: DuplexStream, client: IpAddr, local: SocketAddr) {
+    pub async fn serve_in_memory(self: Arc<Self>, stream: DuplexStream, client: IpAddr, local: SocketAddr) {
         let client = ClientConnectionState::new(self, client, Some(local), None, SendfileQueue::default());
         let service = service_fn(|request| client.handle(request));
         // The client sees any error as the end of its connection.

@@ -1,5 +1,6 @@
 //! The servers for clients and peers. They parse requests and write responses, and leave caching decisions to other
-//! modules.
+//! crates.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 mod admission;
 mod body;
@@ -14,9 +15,9 @@ pub mod front;
 pub mod fuzzing;
 mod head_timer;
 mod hook_urls;
-#[cfg(test)]
+#[cfg(debug_assertions)]
 mod in_memory;
-pub mod lists;
+mod lists;
 mod locations;
 mod meter;
 mod npm_paths;

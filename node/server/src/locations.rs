@@ -3,10 +3,9 @@
 
 use http::header::LOCATION;
 use http::{HeaderMap, HeaderValue};
-
-use crate::content::Url;
-use crate::repository::KnownRepositories;
-use crate::upstream::resolve_reference;
+use imirror_content::Url;
+use imirror_content::repository::KnownRepositories;
+use imirror_upstream::resolve_reference;
 
 /// Translates `Location` in the response for the upstream URL `requested`. A target in the same repository becomes a path
 /// under `/NAME`, so that the client sends its token again. Any other root-relative target becomes upstream's URL.

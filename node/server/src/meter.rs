@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use http::header::{CONTENT_TYPE, HeaderName, REFERER, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_content::Url;
+use imirror_content::rules::outcome::{Outcome, RequestedContentKind, SquidHierarchy};
+use imirror_fetch::Download;
+use imirror_proxy::privacy::name_failed_private_request;
+use imirror_proxy::{FastPathEntry, FastPathHit, ProxyResponse};
+use imirror_telemetry::status::WaitCause;
+use imirror_telemetry::waits::{NOTICEABLE_DELAY, ResponseTimes, TimedResponse};
+use imirror_telemetry::{AccessRecord, ByteSource};
+use imirror_upstream::ClientPresence;
 
 use super::client::ClientConnectionState;
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::fetch::Download;
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
-use crate::proxy::privacy::name_failed_private_request;
-use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
-use crate::rules::outcome::{Outcome, RequestedContentKind, SquidHierarchy};
-use crate::telemetry::status::WaitCause;
-use crate::telemetry::waits::{NOTICEABLE_DELAY, ResponseTimes, TimedResponse};
-use crate::telemetry::{AccessRecord, ByteSource};
-use crate::upstream::ClientPresence;
 
 /// Collects the details of one request and its response. When the recorder is dropped, it updates the metrics and
 /// writes the access log line.
@@ -27,7 +27,7 @@ pub(super) struct ResponseRecorder {
     started: Timestamp,
     method: Method,
     target: RequestTarget,
-    /// See [`crate::proxy::ClientRequest::mirror_list_host`].
+    /// See [`imirror_proxy::ClientRequest::mirror_list_host`].
     pub(super) mirror_list_host: Option<Box<str>>,
     pub(super) cache_key: Option<Url>,
     content_kind: RequestedContentKind,

@@ -3,12 +3,11 @@
 //! and package names.
 
 use http::HeaderMap;
-
-use crate::content::{Url, is_same_origin};
-use crate::family::NpmTarball;
-use crate::proxy::privacy::has_credentials;
-use crate::proxy::target::ParsedTarget;
-use crate::repository::KnownRepositories;
+use imirror_content::family::NpmTarball;
+use imirror_content::repository::KnownRepositories;
+use imirror_content::{Url, is_same_origin};
+use imirror_proxy::privacy::has_credentials;
+use imirror_proxy::target::ParsedTarget;
 
 /// The repository with this name serves the requests that fit several repositories.
 const DEFAULT_REPOSITORY: &str = "npm";
@@ -77,7 +76,7 @@ fn original_url(headers: &HeaderMap) -> Option<Url> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Repo;
+    use imirror_base::config::Repo;
 
     #[test]
     fn tarball_is_found_however_npm_joins_its_path() {

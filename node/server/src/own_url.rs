@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use http::header::VIA;
 use http::{HeaderMap, Uri};
+use imirror_base::os::net;
 use tokio::time::timeout;
 
 use super::client::{ClientConnectionState, ClientService};
-use crate::os::net;
 
 /// A node behind a parent proxy may have no working name server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

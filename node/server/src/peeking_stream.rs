@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
+use imirror_base::os::sendfile::SendfileStream;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::client::REQUEST_HEAD_BYTES_MAX;
 use super::pipeline::{InputAfterQueuedRequests, RequestPipeline};
-use crate::os::sendfile::SendfileStream;
 
 /// The maximum number of bytes of pipelined requests that one read from the client's socket returns.
 const SOCKET_READ_BUFFER_BYTES: usize = 4096;

@@ -1,6 +1,6 @@
 //! Serves other nodes of the site from the cache or from downloads in progress. A peer's request normally never causes
 //! a download from upstream. Only a workstation or a peer in another zone (a group of nodes behind a slower link) can
-//! ask this node to download a file on its behalf (see `fetch/zones.rs`).
+//! ask this node to download a file on its behalf (see `fetch/src/zones.rs`).
 //!
 //! This module opens no connections; it responds on a stream that it is given. Cached bytes are verified before they
 //! are sent. If a cached file turns out to be corrupt partway through, the stream ends and the peer continues from
@@ -8,12 +8,12 @@
 //!
 //! # A request from a peer
 //!
-//! 1. `cluster/links.rs` accepts a QUIC stream from a node that has proved that it belongs to the site.
-//! 2. This module reads the request and uses `fetch/for_peers.rs` to find the object in the cache or among the running
+//! 1. `cluster/src/links.rs` accepts a QUIC stream from a node that has proved that it belongs to the site.
+//! 2. This module reads the request and uses `fetch/src/for_peers.rs` to find the object in the cache or among the running
 //!    downloads.
 //! 3. A completely cached object is transferred in 64 KiB blocks. The receiving node verifies each block against the
-//!    object's hash before it forwards any byte of that block (`cluster/transfer.rs`).
-//! 4. The transfer uses quinn's Cubic. `cluster/send_queue.rs` keeps it from filling the queue of the sender's own
+//!    object's hash before it forwards any byte of that block (`cluster/src/transfer.rs`).
+//! 4. The transfer uses quinn's Cubic. `cluster/src/send_queue.rs` keeps it from filling the queue of the sender's own
 //!    interface.
 
 use std::collections::BTreeMap;
@@ -22,6 +22,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::config::Role;
+use imirror_base::os::clock::Clock;
+use imirror_cluster::description::encode_object_metadata;
+use imirror_cluster::site::Site;
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::{Digest, KeyHash};
+use imirror_fetch::{
+    ContentForPeer, FetchComponents, NodeHandles, PeerReader, PeerSupplier, RELAY_PIECE_BYTES, RelayFailure,
+};
 use imirror_protocol::NodeId;
 use imirror_protocol::download::timeouts;
 use imirror_protocol::transfer::{
@@ -29,6 +38,9 @@ use imirror_protocol::transfer::{
     ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, data_frame_header,
 };
 use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX};
+use imirror_store::{Blob, CacheEntry, ObjectId, Store};
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{ClientId, Parallelism, Routes, UnadmittedRequester};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -36,18 +48,6 @@ use tokio::time::{Instant, timeout};
 use super::admission::admit_delegation;
 use super::upload_limit::{LIMITED_WRITE_BYTES_MAX, UploadLimit};
 use super::workstation_requests::{PermittedDownload, restrict_delegation};
-use crate::cluster::description::encode_object_metadata;
-use crate::cluster::site::Site;
-use crate::config::Role;
-use crate::content::{Digest, KeyHash};
-use crate::fetch::{
-    ContentForPeer, FetchComponents, NodeHandles, PeerReader, PeerSupplier, RELAY_PIECE_BYTES, RelayFailure,
-};
-use crate::os::clock::Clock;
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::store::{Blob, CacheEntry, ObjectId, Store};
-use crate::telemetry::Telemetry;
-use crate::upstream::{ClientId, Parallelism, Routes, UnadmittedRequester};
 
 /// Maximum number of bytes that are written to a peer in one call.
 const PEER_WRITE_BYTES_MAX: u64 = 256 * 1024;

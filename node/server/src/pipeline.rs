@@ -4,7 +4,7 @@
 //! round trip to upstream. A `RequestPipeline` sees the requests as they arrive, and starts the requests for repository
 //! content early. Each such request is handled once, in the usual way, but its response is held back until hyper
 //! reaches the request. Responses therefore stay in order, and are counted and logged as they would be without
-//! read-ahead. `proxy/read_ahead.rs` has the limits.
+//! read-ahead. `proxy/src/read_ahead.rs` has the limits.
 
 use std::collections::VecDeque;
 use std::mem::MaybeUninit;
@@ -18,6 +18,12 @@ use futures_util::stream::FuturesUnordered;
 use http::{HeaderName, HeaderValue, Method, Request};
 use httparse::Status;
 use hyper::body::Incoming;
+use imirror_base::os::tasks;
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_content::rules::carries_credentials;
+use imirror_proxy::read_ahead::ReadAheadWindow;
+use imirror_proxy::{ProxyResponse, RequestLineRef};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -27,12 +33,6 @@ use super::client::{
     ClientConnectionState, REQUEST_HEADERS_MAX, ResponseFuture, into_http_response, response_needs_keep_alive_header,
 };
 use super::meter::ResponseRecorder;
-use crate::content::Url;
-use crate::family::classify_url;
-use crate::os::tasks;
-use crate::proxy::read_ahead::ReadAheadWindow;
-use crate::proxy::{ProxyResponse, RequestLineRef};
-use crate::rules::carries_credentials;
 
 /// Maximum number of pipelined requests per connection that are started before the earlier responses have been sent.
 /// The limit exists because each response that waits to be sent keeps a file open.

@@ -1,15 +1,15 @@
 //! Passes requests for `/-/private/HOST/PATH` to the logins, and keeps their paths out of every record.
 
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::Url;
+use imirror_content::rules::access::PRIVATE_PATH;
+use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
+use imirror_proxy::ProxyResponse;
+use imirror_upstream::UnadmittedRequester;
 
 use super::client::{ClientConnectionState, ClientService};
 use super::meter::{RequestTarget, ResponseRecorder};
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::proxy::ProxyResponse;
-use crate::rules::access::PRIVATE_PATH;
-use crate::rules::outcome::{Outcome, RequestedContentKind};
-use crate::upstream::UnadmittedRequester;
 
 const SUBJECT: &str = "a private file";
 

@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use http::header::HOST;
 use http::{HeaderMap, Method, Uri};
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::{net, tasks};
+use imirror_content::Url;
+use imirror_content::rules::access::Route;
+use imirror_fetch::read_small_response;
+use imirror_upstream::{NextHop, Request, UpstreamResponse};
+use imirror_web::endpoint::Endpoint;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::client::{ClientConnectionState, ClientService};
-use crate::content::Url;
-use crate::fetch::read_small_response;
-use crate::os::clock::Timestamp;
-use crate::os::{net, tasks};
-use crate::rules::access::Route;
-use crate::upstream::{NextHop, Request, UpstreamResponse};
-use crate::web::endpoint::Endpoint;
 
 /// Limits the probes that run at the same time. A probe outlives its request, and a client can invent host names.
 static HOST_PROBES: Semaphore = Semaphore::const_new(256);

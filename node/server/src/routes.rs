@@ -8,7 +8,33 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, V
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::tasks;
 use imirror_common::node_list::{HOST_NAME_HEADER, SYSTEM_HEADER, machine_id_of_token};
+use imirror_content::Url;
+use imirror_content::family::package_manager_for_user_agent;
+use imirror_content::repository::{ResolvedUrl, metalink};
+use imirror_content::rules::access::{
+    AccessRequest, Content, PRIVATE_PATH, RequestedUrl, Route, Step, check_not_forwarding_private_file,
+};
+use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
+use imirror_proxy::hook_target::{HookRun, parse_run};
+use imirror_proxy::target::{
+    ParsedTarget, parse_target, requires_current_repomd, stated_repomd_digest, unknown_path_error,
+    url_for_unqualified_host,
+};
+use imirror_proxy::{
+    ClientRequest, ProxyResponse, RequestLineRef, ResponseContent, StatedRepomd, python_index, registries,
+};
+use imirror_telemetry::status::RepositoryReport;
+use imirror_telemetry::text::is_displayable_host_name;
+use imirror_upstream::Timeouts;
+use imirror_web::api::{self, RequestSender};
+use imirror_web::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
+use imirror_web::resolves::{ConnectionEnds, compare_addresses};
+use imirror_web::response::{method_not_allowed, text_response};
+use imirror_web::viewer::{PresentedKeys, Viewer, Visibility};
+use imirror_web::{assets, binary, setup};
 
 use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
@@ -20,32 +46,6 @@ use super::npm_paths::parse_npm_target;
 use super::private_route::{respond_to_live_url_check, with_logins_header};
 use super::redirected::IntendedServer;
 use super::upload::MinimumRateRequestBody;
-use crate::content::Url;
-use crate::family::package_manager_for_user_agent;
-use crate::fault::{Cause, Fault};
-use crate::os::tasks;
-use crate::proxy::hook_target::{HookRun, parse_run};
-use crate::proxy::target::{
-    ParsedTarget, parse_target, requires_current_repomd, stated_repomd_digest, unknown_path_error,
-    url_for_unqualified_host,
-};
-use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent, StatedRepomd};
-use crate::python_index;
-use crate::registries;
-use crate::repository::{ResolvedUrl, metalink};
-use crate::rules::access::{
-    AccessRequest, Content, PRIVATE_PATH, RequestedUrl, Route, Step, check_not_forwarding_private_file,
-};
-use crate::rules::outcome::{Outcome, RequestedContentKind};
-use crate::telemetry::status::RepositoryReport;
-use crate::telemetry::text::is_displayable_host_name;
-use crate::upstream::Timeouts;
-use crate::web::api::{self, RequestSender};
-use crate::web::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
-use crate::web::resolves::{ConnectionEnds, compare_addresses};
-use crate::web::response::{method_not_allowed, text_response};
-use crate::web::viewer::{PresentedKeys, Viewer, Visibility};
-use crate::web::{assets, binary, setup};
 
 /// The resource or service that a request addresses.
 enum Destination {

@@ -6,11 +6,10 @@ use std::net::IpAddr;
 
 use http::header::CACHE_CONTROL;
 use http::{HeaderValue, StatusCode};
+use imirror_content::Url;
+use imirror_content::rules::outcome::Outcome;
+use imirror_proxy::ProxyResponse;
 use parking_lot::Mutex;
-
-use crate::content::Url;
-use crate::proxy::ProxyResponse;
-use crate::rules::outcome::Outcome;
 
 /// The limit for the lines of all runs. The oldest line is dropped first.
 const LINES_MAX: usize = 8192;

@@ -7,18 +7,18 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use http::header::CACHE_CONTROL;
 use http::{HeaderValue, StatusCode};
+use imirror_content::family::is_maven_version_list;
+use imirror_content::repository::{ResolvedUrl, root};
+use imirror_content::rules::access::Route;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::stale_metadata::{MetadataKind, MetadataRequest, StaleCopyUse, UplinkState};
+use imirror_content::{Url, is_same_origin};
+use imirror_proxy::{ClientRequest, ProxyResponse};
+use imirror_upstream::run_of_request;
 
 use super::client::ClientService;
 use super::run_reports::RunEvent;
-use crate::content::{Url, is_same_origin};
-use crate::family::is_maven_version_list;
-use crate::proxy::{ClientRequest, ProxyResponse};
-use crate::repository::{ResolvedUrl, root};
-use crate::rules::access::Route;
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::RequestDirectives;
-use crate::rules::stale_metadata::{MetadataKind, MetadataRequest, StaleCopyUse, UplinkState};
-use crate::upstream::run_of_request;
 
 const WITHHELD_METADATA_MESSAGE: &str = "The mirror is failing, and the cached copy of its metadata could hide the \
     updates on the client's other mirrors. To use that copy, run the setup command on the client \

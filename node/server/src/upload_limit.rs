@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use imirror_base::os::rate::RateLimiter;
 use imirror_protocol::WORKSTATION_UPLOAD_DIVISOR;
 use tokio::time::Instant;
-
-use crate::os::rate::RateLimiter;
 
 /// The permitted bytes per second for each Mbit/s of the network interface.
 const BYTES_PER_SECOND_PER_MEGABIT: u64 = 125_000 / WORKSTATION_UPLOAD_DIVISOR;

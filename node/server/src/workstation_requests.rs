@@ -3,15 +3,14 @@
 //! A server trusts another server's statement that a URL has a certain digest. From a workstation, that statement would
 //! let any content with a matching digest be cached under any URL.
 
+use imirror_cluster::description::{decode_object_metadata, encode_object_metadata};
 use imirror_common::by_digest::DigestRequest;
+use imirror_content::family::{ExpectedChecksum, classify_url};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::CachedResponseHead;
+use imirror_content::{Digest, KeyHash, Url};
 use imirror_protocol::transfer::{DelegatedDownload, RequestingClient};
-
-use crate::cluster::description::{decode_object_metadata, encode_object_metadata};
-use crate::content::{Digest, KeyHash, Url};
-use crate::family::{ExpectedChecksum, classify_url};
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules::CachedResponseHead;
-use crate::upstream::package_manager_user_agent;
+use imirror_upstream::package_manager_user_agent;
 
 /// The download that this node performs for a peer.
 pub(super) struct PermittedDownload {
@@ -67,13 +66,13 @@ pub(super) fn restrict_delegation(
 mod tests {
     use http::header::{HOST, USER_AGENT};
     use http::{HeaderMap, HeaderValue, StatusCode};
+    use imirror_base::os::clock::Clock;
+    use imirror_content::Algorithm;
+    use imirror_content::family::ContentClass;
+    use imirror_fetch::fixtures::handles_caching_in;
     use imirror_protocol::wire::BoundedBytes;
 
     use super::*;
-    use crate::content::Algorithm;
-    use crate::family::ContentClass;
-    use crate::fetch::fixtures::handles_caching_in;
-    use crate::os::clock::Clock;
 
     #[tokio::test]
     async fn claimed_digest_is_never_combined_with_a_plain_url() {

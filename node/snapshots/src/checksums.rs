@@ -3,7 +3,19 @@
 
 use std::sync::Arc;
 
+use imirror_base::os::clock::Clock;
+use imirror_content::family::pdiff::locate_patch_list;
+use imirror_content::family::{ContentClass, ExpectedContent, UrlClassification, checksum_file_url, classify_url};
+use imirror_content::repository::{MetadataGenerations, metalink, root};
+use imirror_content::rules::copies::{Requirement, requirement};
+use imirror_content::rules::listed_versions::ListedVersions;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::{Algorithm, Digest, Url};
+use imirror_fetch::{
+    ChecksumMismatches, FetchComponents, FetchPlanner, FileMismatch, MirrorOrder, NodeHandles, StoredCopies,
+};
 use imirror_protocol::download::timeouts;
+use imirror_store::Store;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -15,21 +27,9 @@ use super::refreshes::ClientRefreshes;
 use super::switch::MetadataSwitch;
 use super::verification::read_metadata_into_memory;
 use super::{ClientConnection, WaitingRequest};
-use crate::content::{Algorithm, Digest, Url};
-use crate::family::pdiff::locate_patch_list;
-use crate::family::{ContentClass, ExpectedContent, UrlClassification, checksum_file_url, classify_url};
-use crate::fetch::{
-    ChecksumMismatches, FetchComponents, FetchPlanner, FileMismatch, MirrorOrder, NodeHandles, StoredCopies,
-};
-use crate::os::clock::Clock;
-use crate::repository::{MetadataGenerations, metalink, root};
-use crate::rules::copies::{Requirement, requirement};
-use crate::rules::listed_versions::ListedVersions;
-use crate::rules::packages::RequestDirectives;
-use crate::store::Store;
 
 /// What to serve after upstream has sent content that does not match the expected checksum.
-pub(crate) enum ChecksumMismatchDecision {
+pub enum ChecksumMismatchDecision {
     /// Serve the file only if it matches the checksum in the newest metadata that the node has.
     Enforced(Requirement),
     /// No source has content that matches the newest known checksum. The client gets what upstream sends, as it would
@@ -38,7 +38,7 @@ pub(crate) enum ChecksumMismatchDecision {
 }
 
 /// Derives what a request needs from the metadata of its repository.
-pub(crate) struct RequirementResolver {
+pub struct RequirementResolver {
     store: Store,
     generations: Arc<MetadataGenerations>,
     checksum_mismatches: Arc<ChecksumMismatches>,
@@ -87,7 +87,7 @@ impl RequirementResolver {
 
     /// Returns what a client's request needs, after bringing the metadata that decides it up to date. `url` is the
     /// file's cache URL.
-    pub(crate) async fn prepare_requirement(
+    pub async fn prepare_requirement(
         &self,
         url: &Url,
         classification: &UrlClassification,
@@ -117,7 +117,7 @@ impl RequirementResolver {
     }
 
     /// Returns what a client's request needs according to the metadata that the node has now.
-    pub(crate) async fn requirement(
+    pub async fn requirement(
         &self,
         url: &Url,
         classification: &UrlClassification,
@@ -194,7 +194,7 @@ impl RequirementResolver {
     }
 
     /// Returns whether upstream's content for an uncached package did not match the expected checksum.
-    pub(crate) async fn has_upstream_checksum_mismatch(&self, url: &Url, expected: &ExpectedContent) -> bool {
+    pub async fn has_upstream_checksum_mismatch(&self, url: &Url, expected: &ExpectedContent) -> bool {
         expected.class == ContentClass::Package
             && self.recorded_mismatch(url, expected).is_some()
             && self.copies.find_cached_entry(url, expected).await.is_none()
@@ -209,7 +209,7 @@ impl RequirementResolver {
     ///
     /// If upstream's file does not match that checksum either, the metadata is revalidated. The result is `Disputed` if
     /// the checksum stays the same and every mirror has been tried or has recently sent wrong content.
-    pub(crate) async fn decide_checksum_after_mismatch(
+    pub async fn decide_checksum_after_mismatch(
         &self,
         url: &Url,
         sources: &[Url],
@@ -281,7 +281,7 @@ impl RequirementResolver {
 
     /// Returns the digest and size of the package or top-level metadata that clients currently get at `url`, for
     /// inclusion in a metalink that this node generates. Returns `None` if the version cannot be determined quickly.
-    pub(crate) async fn digest_and_size_for_metalink(&self, url: &Url) -> Option<metalink::RepomdVersion> {
+    pub async fn digest_and_size_for_metalink(&self, url: &Url) -> Option<metalink::RepomdVersion> {
         let needed = self.requirement(url, &classify_url(url), None, RequestDirectives::default()).await;
         if let Some(checksum) = needed.expected.checksum().or(needed.listed.current.as_ref()) {
             return Some(metalink::RepomdVersion::new(&checksum.digest, checksum.size));

@@ -9,14 +9,13 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::{USER_AGENT, VIA};
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::ContentClass;
+use imirror_content::{KeyHash, Url};
+use imirror_store::CacheEntry;
+use imirror_upstream::run_of_user_agent;
 use quick_cache::sync::Cache;
 use tokio::sync::Mutex;
-
-use crate::content::{KeyHash, Url};
-use crate::family::ContentClass;
-use crate::os::clock::Timestamp;
-use crate::store::CacheEntry;
-use crate::upstream::run_of_user_agent;
 
 /// Maximum number of (client, repository) pairs in each table.
 const TRACKED_CLIENT_REPOSITORY_PAIRS_MAX: usize = 16 * 1024;
@@ -44,11 +43,11 @@ impl ClientConnection {
         Self { address, connection: Some(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed)) }
     }
 
-    pub(crate) fn number(self) -> u64 {
+    pub fn number(self) -> u64 {
         self.connection.unwrap_or_default()
     }
 
-    pub(crate) fn address(self) -> IpAddr {
+    pub fn address(self) -> IpAddr {
         self.address
     }
 
@@ -64,12 +63,12 @@ impl ClientConnection {
 
     /// Returns the identity for a request that has not passed a proxy. If a hook has numbered the package manager's run,
     /// all connections of that run count as one, so that they do not each wait for a revalidation.
-    pub(crate) fn for_user_agent(self, user_agent: Option<&[u8]>) -> Self {
+    pub fn for_user_agent(self, user_agent: Option<&[u8]>) -> Self {
         user_agent.and_then(run_of_user_agent).map_or(self, |run| self.in_run(run))
     }
 
     /// Returns the identity that all connections of one run have.
-    pub(crate) fn in_run(self, run: u64) -> Self {
+    pub fn in_run(self, run: u64) -> Self {
         Self { connection: Some(run | RUN_FLAG), ..self }
     }
 
@@ -166,15 +165,17 @@ impl RefreshTable {
 }
 
 /// The files that each address has requested.
-pub(crate) struct RepeatedRequests(Cache<(IpAddr, KeyHash), ()>);
+pub struct RepeatedRequests(Cache<(IpAddr, KeyHash), ()>);
 
-impl RepeatedRequests {
-    pub(crate) fn new() -> Self {
+impl Default for RepeatedRequests {
+    fn default() -> Self {
         Self(Cache::new(REMEMBERED_REQUESTS_MAX))
     }
+}
 
+impl RepeatedRequests {
     /// Records a request, and returns whether the same address has made it before.
-    pub(crate) fn record(&self, address: IpAddr, file: KeyHash) -> bool {
+    pub fn record(&self, address: IpAddr, file: KeyHash) -> bool {
         let is_repeated = self.0.get(&(address, file)).is_some();
         self.0.insert((address, file), ());
         is_repeated

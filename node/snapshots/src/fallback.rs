@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use imirror_content::family::index_identity;
+use imirror_content::repository::{ListedFile, MetadataGenerations};
+use imirror_content::{KeyHash, Url};
+use imirror_fetch::{ActiveDownloads, FetchComponents, NodeHandles, PeerFetcher};
+use imirror_store::{CacheEntry, Store};
+
 use super::verification::SignatureVerifier;
-use crate::content::{KeyHash, Url};
-use crate::family::index_identity;
-use crate::fetch::{ActiveDownloads, FetchComponents, NodeHandles, PeerFetcher};
-use crate::repository::{ListedFile, MetadataGenerations};
-use crate::store::{CacheEntry, Store};
 
 /// The fallback's top-level metadata, and how far the current generation has replaced its files.
 struct Fallback {
@@ -23,7 +24,7 @@ struct Fallback {
 }
 
 /// Keeps the previous top-level metadata, and decides whether an outage needs it.
-pub(crate) struct OutageFallback {
+pub struct OutageFallback {
     store: Store,
     generations: Arc<MetadataGenerations>,
     downloads: ActiveDownloads,
@@ -39,7 +40,7 @@ impl OutageFallback {
     }
 
     /// Returns the version of the top-level metadata at `url` to serve during an outage, unless that is the current one.
-    pub(crate) async fn fallback_for_outage(&self, url: &Url) -> Option<Arc<CacheEntry>> {
+    pub async fn fallback_for_outage(&self, url: &Url) -> Option<Arc<CacheEntry>> {
         // A purge of the current version applies to the fallback too.
         self.store.lookup(url.key_hash()).await.ok()??;
         let entry = self.find_fallback(url).await.filter(|fallback| fallback.is_needed)?.entry;

@@ -2,8 +2,9 @@
 //! `fetch/` does the downloading.
 //!
 //! A client that has fetched top-level metadata (`InRelease`, `repomd.xml`) goes on to request the files that it lists.
-//! The top-level metadata and those files form one snapshot of the repository. This module does not know which snapshot
+//! The top-level metadata and those files form one snapshot of the repository. This crate does not know which snapshot
 //! a client has: where that matters, upstream decides. It does not handle HTTP requests.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 mod checksums;
 mod clients;
@@ -21,12 +22,12 @@ mod withdrawal;
 
 use std::sync::Arc;
 
-use crate::fetch::{FetchComponents, NodeHandles};
-use crate::mirror_lists::MirrorListRefresher;
-use crate::upstream::HostHealth;
 use checksums::RequirementResolver;
 use fallback::OutageFallback;
 use fetcher::MetadataFetcher;
+use imirror_fetch::{FetchComponents, NodeHandles};
+use imirror_upstream::HostHealth;
+use imirror_upstream::mirror_lists::MirrorListRefresher;
 use indexes::IndexLoader;
 use package_signatures::SubstituteSignatures;
 use rechecks::DamageRechecks;
@@ -35,24 +36,23 @@ use switch::MetadataSwitch;
 use verification::SignatureVerifier;
 use withdrawal::WithdrawalCheck;
 
-pub(crate) use checksums::ChecksumMismatchDecision;
-pub use clients::ClientConnection;
-pub(crate) use clients::RepeatedRequests;
+pub use checksums::ChecksumMismatchDecision;
+pub use clients::{ClientConnection, RepeatedRequests};
 pub use indexes::imported_package_url;
-pub(crate) use refreshes::{ClientRefreshes, ServedMetadata, WaitingRequest};
-pub(crate) use signatures::SignatureOutcome;
+pub use refreshes::{ClientRefreshes, ServedMetadata, WaitingRequest};
+pub use signatures::SignatureOutcome;
 
 /// The components that other modules use. Each owns its state, and uses only components that are created before it.
 #[derive(Clone)]
 pub struct RepositorySnapshots {
-    pub(crate) verifier: Arc<SignatureVerifier>,
-    pub(crate) fallback: Arc<OutageFallback>,
-    pub(crate) metadata: Arc<MetadataFetcher>,
-    pub(crate) refreshes: Arc<ClientRefreshes>,
-    pub(crate) rechecks: Arc<DamageRechecks>,
-    pub(crate) signatures: Arc<SignatureFinder>,
-    pub(crate) substitutes: Arc<SubstituteSignatures>,
-    pub(crate) requirements: Arc<RequirementResolver>,
+    pub verifier: Arc<SignatureVerifier>,
+    pub fallback: Arc<OutageFallback>,
+    pub metadata: Arc<MetadataFetcher>,
+    pub refreshes: Arc<ClientRefreshes>,
+    pub rechecks: Arc<DamageRechecks>,
+    pub signatures: Arc<SignatureFinder>,
+    pub substitutes: Arc<SubstituteSignatures>,
+    pub requirements: Arc<RequirementResolver>,
     host_health: Arc<HostHealth>,
 }
 

@@ -9,29 +9,29 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
+use imirror_base::fault::Fault;
+use imirror_base::os::tasks;
+use imirror_content::Url;
+use imirror_content::family::{classify_url, signature_of_package, signed_package};
+use imirror_content::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations};
+use imirror_content::rules::FetchPurpose;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_fetch::{
+    ActiveDownloads, FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, NodeHandles, PeerFetcher,
+};
 use imirror_protocol::download::timeouts;
+use imirror_store::{CacheEntry, Store};
 use tokio::time::timeout;
 
 use super::ClientConnection;
 use super::fetcher::MetadataFetcher;
 use super::refreshes::ClientRefreshes;
-use crate::content::Url;
-use crate::family::{classify_url, signature_of_package, signed_package};
-use crate::fault::Fault;
-use crate::fetch::{
-    ActiveDownloads, FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, NodeHandles, PeerFetcher,
-};
-use crate::os::tasks;
-use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations};
-use crate::rules::FetchPurpose;
-use crate::rules::packages::RequestDirectives;
-use crate::store::{CacheEntry, Store};
 
 /// RFC 2606 reserves the domain, so no repository can have these URLs.
 const SUBSTITUTES_BASE: &str = "http://signatures.invalid/";
 
 /// Caches and finds the substitutes for signatures.
-pub(crate) struct SubstituteSignatures {
+pub struct SubstituteSignatures {
     store: Store,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
@@ -55,7 +55,7 @@ impl SubstituteSignatures {
     }
 
     /// Makes the file at `url`, which `client` is receiving, the substitute for its package's signature, if it is one.
-    pub(crate) fn keep_signature_as_substitute(self: &Arc<Self>, url: &Url, client: Option<ClientConnection>) {
+    pub fn keep_signature_as_substitute(self: &Arc<Self>, url: &Url, client: Option<ClientConnection>) {
         let Some(substitute) = self.substitute_url(url, client) else { return };
         let this = self.clone();
         let key = url.key_hash();
@@ -75,7 +75,7 @@ impl SubstituteSignatures {
     ///
     /// # Errors
     /// Fails if upstream does not deliver the signature.
-    pub(crate) async fn download_substitute(&self, url: &Url, substitute: Url) -> Result<(), Fault> {
+    pub async fn download_substitute(&self, url: &Url, substitute: Url) -> Result<(), Fault> {
         if let Ok(Some(_)) = self.store.lookup(substitute.key_hash()).await {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl SubstituteSignatures {
 
     /// Returns the URL under which the site may have a substitute for the signature at `url`. If it has none, the other
     /// mirrors of the package are asked first.
-    pub(crate) async fn find_substitute_signature(&self, url: &Url, client: Option<ClientConnection>) -> Option<Url> {
+    pub async fn find_substitute_signature(&self, url: &Url, client: Option<ClientConnection>) -> Option<Url> {
         let substitute = self.substitute_url(url, client)?;
         let fetch_from = |package: &Url| {
             let resolved = self.repos.resolve(&signature_of_package(package)?);
@@ -120,7 +120,7 @@ impl SubstituteSignatures {
     }
 
     /// Returns `None` unless `signature` is the URL of the signature of a package whose digest is known.
-    pub(crate) fn substitute_url(&self, signature: &Url, client: Option<ClientConnection>) -> Option<Url> {
+    pub fn substitute_url(&self, signature: &Url, client: Option<ClientConnection>) -> Option<Url> {
         let (database, checksum) = self.find_database_of_package(&signed_package(signature)?, client)?;
         // Another repository can have the same package without a signature, or with a key that the client lacks.
         let repository = database.path().rsplit('/').next()?.rsplit_once('.')?.0;

@@ -6,19 +6,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_content::Url;
+use imirror_content::repository::{ContentId, MetadataGenerations, TRACKED_REPOSITORIES_MAX, root};
+use imirror_content::rules::copies::damage::{Repetition, SMALL_FILE_BYTES_MAX};
+use imirror_content::rules::copies::{Requirement, Verdict, judge};
+use imirror_fetch::{FetchComponents, IntegrityChecker, NodeHandles, StoredCopies, facts_of_entry};
+use imirror_store::CacheEntry;
 use quick_cache::sync::Cache;
 
 use super::ClientConnection;
 use super::clients::RepeatedRequests;
 use super::refreshes::ClientRefreshes;
 use super::verification::SignatureVerifier;
-use crate::content::Url;
-use crate::fetch::{FetchComponents, IntegrityChecker, NodeHandles, StoredCopies, facts_of_entry};
-use crate::os::clock::{Clock, Timestamp};
-use crate::repository::{ContentId, MetadataGenerations, TRACKED_REPOSITORIES_MAX, root};
-use crate::rules::copies::damage::{Repetition, SMALL_FILE_BYTES_MAX};
-use crate::rules::copies::{Requirement, Verdict, judge};
-use crate::store::CacheEntry;
 
 /// The age at which a copy is downloaded once more without any sign of damage, because clients may never return.
 const UNSUSPECTED_RECHECK_AGE: Duration = Duration::from_secs(3600);
@@ -47,7 +47,7 @@ impl RecheckSchedule {
 }
 
 /// Looks for signs that a client has rejected a copy.
-pub(crate) struct DamageRechecks {
+pub struct DamageRechecks {
     generations: Arc<MetadataGenerations>,
     clock: Clock,
     copies: Arc<StoredCopies>,
@@ -79,7 +79,7 @@ impl DamageRechecks {
             refreshes,
             schedule: RecheckSchedule(Cache::new(TRACKED_REPOSITORIES_MAX)),
             accepted: Cache::new(TRACKED_REPOSITORIES_MAX),
-            requested: RepeatedRequests::new(),
+            requested: RepeatedRequests::default(),
         })
     }
 
@@ -90,7 +90,7 @@ impl DamageRechecks {
 
     /// Returns whether the cached copy of `url`, which no digest verifies, must be downloaded again for `client`.
     /// `needs_body_of` returns false for a copy that the client already has.
-    pub(crate) async fn is_recheck_due(
+    pub async fn is_recheck_due(
         &self,
         url: &Url,
         needed: &Requirement,

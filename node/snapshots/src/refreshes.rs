@@ -3,35 +3,35 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::tasks;
+use imirror_content::family::ContentClass;
+use imirror_content::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::quirks::urls_in_parent_dirs;
+use imirror_content::{KeyHash, Url};
+use imirror_fetch::{ActiveDownloads, Download, FetchComponents, NodeHandles, StoredCopies};
 use imirror_protocol::download::timeouts;
+use imirror_store::{CacheEntry, Store};
 use tokio::time::{Instant, timeout_at};
 
 use super::ClientConnection;
 use super::clients::{MetadataRevalidationLimiter, Refresh, RefreshTable};
 use super::fallback::fallback_key;
 use super::fetcher::MetadataFetcher;
-use crate::content::{KeyHash, Url};
-use crate::family::ContentClass;
-use crate::fetch::{ActiveDownloads, Download, FetchComponents, NodeHandles, StoredCopies};
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::tasks;
-use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
-use crate::rules::packages::RequestDirectives;
-use crate::rules::quirks::urls_in_parent_dirs;
-use crate::store::{CacheEntry, Store};
 
 /// A client's request, as far as the preparation of its metadata needs to know it.
 #[derive(Clone, Copy)]
-pub(crate) struct WaitingRequest<'a> {
-    pub(crate) client: Option<ClientConnection>,
+pub struct WaitingRequest<'a> {
+    pub client: Option<ClientConnection>,
     /// The requested file's URL on the mirror that the client has named, if it has named one.
-    pub(crate) named_mirror: Option<&'a Url>,
+    pub named_mirror: Option<&'a Url>,
     /// Metadata that has not arrived by this time continues to load for later requests.
-    pub(crate) deadline: Instant,
+    pub deadline: Instant,
 }
 
 /// The top-level metadata that is being served to a client.
-pub(crate) enum ServedMetadata<'a> {
+pub enum ServedMetadata<'a> {
     Stored(&'a CacheEntry),
     Partial(&'a Arc<Download>),
     /// The response is passed through, so the node does not know its content.
@@ -42,7 +42,7 @@ pub(crate) enum ServedMetadata<'a> {
 const AWAITED_TOP_LEVEL_BYTES_MAX: u64 = 256 * 1024;
 
 /// Knows which repositories each address uses, and whether a run has confirmed them.
-pub(crate) struct ClientRefreshes {
+pub struct ClientRefreshes {
     store: Store,
     repos: Arc<KnownRepositories>,
     generations: Arc<MetadataGenerations>,
@@ -73,7 +73,7 @@ impl ClientRefreshes {
 
     /// Records that a client received or revalidated top-level metadata, because the client will next request the files
     /// listed there.
-    pub(crate) fn record_metadata_served_to_client(
+    pub fn record_metadata_served_to_client(
         self: &Arc<Self>,
         client: Option<ClientConnection>,
         url: &Url,
@@ -127,19 +127,19 @@ impl ClientRefreshes {
     }
 
     /// Records that the client `to` has received the response for `url` that was prepared for `from`.
-    pub(crate) fn copy_served_version(&self, url: &Url, from: ClientConnection, to: ClientConnection) {
+    pub fn copy_served_version(&self, url: &Url, from: ClientConnection, to: ClientConnection) {
         self.table.copy(url, from, to);
     }
 
     /// Records that `url` has just been revalidated for `client`, whose packages therefore need no further revalidation.
-    pub(crate) async fn record_revalidation_for(&self, client: ClientConnection, url: &Url) {
+    pub async fn record_revalidation_for(&self, client: ClientConnection, url: &Url) {
         let now = self.clock.now();
         self.revalidations.revalidate_if_due(client, url.key_hash(), now, async {}).await;
     }
 
     /// Waits briefly until the top-level metadata at `url` is cached, if it is small and still arriving. A client that has
     /// that version already gets no body, and would otherwise request packages before the node knows their checksums.
-    pub(crate) async fn wait_for_arriving_top_level(&self, url: &Url) {
+    pub async fn wait_for_arriving_top_level(&self, url: &Url) {
         if root::locate_top_level_metadata(url).is_some()
             && let Some(download) = self.downloads.find_joinable(&url.key_hash())
             && download.total_len().is_none_or(|bytes| bytes <= AWAITED_TOP_LEVEL_BYTES_MAX)
@@ -161,13 +161,13 @@ impl ClientRefreshes {
 
     /// Returns the checksums that are listed for the package at this path on any host, each with the URL of its top-level
     /// metadata. Only the repositories of the client's address count, because anybody can publish the same paths.
-    pub(crate) fn checksums_by_path(&self, url: &Url, client: ClientConnection) -> Vec<(Url, ExpectedChecksum)> {
+    pub fn checksums_by_path(&self, url: &Url, client: ClientConnection) -> Vec<(Url, ExpectedChecksum)> {
         self.generations.checksums_by_path_suffix(url, |top_level| self.table.of_address(client, top_level).is_some())
     }
 
     /// Resolves a `path` outside the configured repository that the client has most recently used. `path` must start with
     /// a slash.
-    pub(crate) fn resolve_path_outside_repository(&self, client: ClientConnection, path: &str) -> Option<ResolvedUrl> {
+    pub fn resolve_path_outside_repository(&self, client: ClientConnection, path: &str) -> Option<ResolvedUrl> {
         let views = self.generations.repository_views().into_iter();
         let used = views.filter(|view| self.table.of_address(client, &view.url).is_some());
         let repositories = used
@@ -181,13 +181,13 @@ impl ClientRefreshes {
     }
 
     /// Returns whether the top-level metadata with the key `top_level` is current enough for a package request.
-    pub(crate) fn is_top_level_confirmed(&self, top_level: KeyHash, client: ClientConnection, now: Timestamp) -> bool {
+    pub fn is_top_level_confirmed(&self, top_level: KeyHash, client: ClientConnection, now: Timestamp) -> bool {
         self.revalidations.is_done(client, top_level, now) || self.table.on_connection(client, top_level).is_some()
     }
 
     /// Revalidates `top_level` before its checksums decide a request for a file of this `class`, unless the client has
     /// just received it. Such a client may have newer metadata from elsewhere. Each connection waits once a minute.
-    pub(crate) async fn confirm_top_level_metadata(
+    pub async fn confirm_top_level_metadata(
         self: &Arc<Self>,
         top_level: &Url,
         class: ContentClass,

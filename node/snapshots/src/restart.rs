@@ -11,12 +11,12 @@ use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
+use imirror_content::KeyHash;
 use serde::Serialize;
 
 use super::RepositorySnapshots;
-use crate::content::KeyHash;
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
 
 const REPOSITORIES_FILE_NAME: &str = "client-versions";
 const STALE_PERIOD_FILE_NAME: &str = "stale-period";

@@ -2,38 +2,39 @@
 
 use std::sync::Arc;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_content::family::ContentClass;
+use imirror_content::repository::signature::MetadataSignature;
+use imirror_content::rules::copies::{UpstreamResult, judge};
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::supplier::find_supplier;
+use imirror_fetch::{
+    FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, NodeHandles, SharedOutcome, facts_of_entry,
+};
+use imirror_store::{CacheEntry, Store};
+use imirror_telemetry::Telemetry;
+
 use super::ClientConnection;
 use super::clients::Refresh;
 use super::fetcher::MetadataFetcher;
 use super::refreshes::ClientRefreshes;
 use super::verification::{SignatureVerifier, read_metadata_into_memory, signature_cache_key};
 use super::withdrawal::WithdrawalCheck;
-use crate::content::Url;
-use crate::family::ContentClass;
-use crate::fault::Fault;
-use crate::fetch::{
-    FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, NodeHandles, SharedOutcome, facts_of_entry,
-};
-use crate::os::clock::Clock;
-use crate::repository::signature::MetadataSignature;
-use crate::rules::copies::{UpstreamResult, judge};
-use crate::rules::outcome::Outcome;
-use crate::rules::supplier::find_supplier;
-use crate::store::{CacheEntry, Store};
-use crate::telemetry::Telemetry;
 
 /// How many mirrors the node itself asks for a signature.
 const ASKED_MIRRORS_MAX: usize = 3;
 
 /// The result of a request for a detached signature.
-pub(crate) enum SignatureOutcome {
+pub enum SignatureOutcome {
     /// The cached signature of the stored metadata.
     Paired(Arc<CacheEntry>, UpstreamResult, Outcome),
     Fetched(SharedOutcome),
 }
 
 /// Pairs the signatures that clients request with their metadata.
-pub(crate) struct SignatureFinder {
+pub struct SignatureFinder {
     store: Store,
     telemetry: Arc<Telemetry>,
     clock: Clock,
@@ -59,7 +60,7 @@ impl SignatureFinder {
     }
 
     /// Returns whether the stored metadata at `top_level` has come from another mirror than that of the client of `fetch`.
-    pub(crate) async fn has_other_supplier(&self, top_level: &Url, fetch: &FetchRequest) -> bool {
+    pub async fn has_other_supplier(&self, top_level: &Url, fetch: &FetchRequest) -> bool {
         let Some(own) = fetch.deciding_mirror().and_then(MetadataSignature::metadata_url_for_signature) else {
             return false;
         };
@@ -70,7 +71,7 @@ impl SignatureFinder {
     /// Returns the detached signature of the stored metadata at `top_level`, unless that has been replaced during the
     /// client's refresh. The signature is revalidated with `fetch`, because upstream may publish it late, replace it or
     /// delete it. That of the fallback for outages is served from the cache.
-    pub(crate) async fn find_signature(
+    pub async fn find_signature(
         &self,
         top_level: &Url,
         fetch: FetchRequest,
@@ -153,7 +154,7 @@ impl SignatureFinder {
     ///
     /// # Errors
     /// Fails if upstream has no signature for that version.
-    pub(crate) async fn cache_signature(&self, top_level: &Url, mut fetch: FetchRequest) -> Result<(), Fault> {
+    pub async fn cache_signature(&self, top_level: &Url, mut fetch: FetchRequest) -> Result<(), Fault> {
         let url = fetch.url.clone();
         let is_cached = async || match self.store.lookup(top_level.key_hash()).await {
             Ok(Some(metadata)) => self.verifier.cached_signature(&metadata.object.0, &url).await.is_some(),

@@ -9,7 +9,22 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_content::family::MetadataListing;
+use imirror_content::repository::{MetadataGenerations, TRACKED_REPOSITORIES_MAX, root};
+use imirror_content::rules::version::VersionOrder;
+use imirror_content::{KeyHash, Url};
+use imirror_fetch::{
+    ActiveDownloads, Download, DownloadParameters, DownloadStarter, FetchComponents, FetchOutcome, FetchRequest,
+    Fetcher, MetadataSource, NewTopLevelMetadata, NodeHandles, SharedFetchKey, SourceFetcher, SourceOutcome,
+    StoredCopies, head_with_merged_etags, is_caching_failure, version_id_from_validators,
+};
 use imirror_protocol::download::timeouts;
+use imirror_store::{CacheEntry, NewObjectMetadata, Store};
+use imirror_telemetry::status::MirrorWeakness;
+use imirror_upstream::{HostHealth, UplinkChecks, UpstreamComponents};
 use quick_cache::sync::Cache;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -17,21 +32,6 @@ use tokio::time::{Instant, timeout_at};
 use super::fallback::OutageFallback;
 use super::verification::SignatureVerifier;
 use super::withdrawal::WithdrawalCheck;
-use crate::content::{KeyHash, Url};
-use crate::family::MetadataListing;
-use crate::fault::Fault;
-use crate::fetch::{
-    ActiveDownloads, Download, DownloadParameters, DownloadStarter, FetchComponents, FetchOutcome, FetchRequest,
-    Fetcher, MetadataSource, NewTopLevelMetadata, NodeHandles, SharedFetchKey, SourceFetcher, SourceOutcome,
-    StoredCopies, head_with_merged_etags, is_caching_failure, version_id_from_validators,
-};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::repository::{MetadataGenerations, TRACKED_REPOSITORIES_MAX, root};
-use crate::rules::version::VersionOrder;
-use crate::store::{CacheEntry, NewObjectMetadata, Store};
-use crate::telemetry::status::MirrorWeakness;
-use crate::upstream::{HostHealth, UplinkChecks, UpstreamComponents};
 
 /// Decides whether a new version of top-level metadata replaces the served one.
 pub(super) struct MetadataSwitch {

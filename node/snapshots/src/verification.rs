@@ -8,24 +8,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 use http::{Method, StatusCode};
-use quick_cache::sync::Cache;
-use tokio::sync::Semaphore;
-
-use crate::content::{KeyHash, Url, is_same_origin};
-use crate::family::{ContentClass, is_html};
-use crate::fault::Fault;
-use crate::fetch::{
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_content::family::{ContentClass, is_html};
+use imirror_content::repository::signature::{MetadataSignature, verify_metadata_signature};
+use imirror_content::repository::{ContentId, MetadataGenerations, root};
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::packages;
+use imirror_content::{KeyHash, Url, is_same_origin};
+use imirror_fetch::{
     FetchComponents, FetchPlanner, FetchRequest, MetadataSource, NodeHandles, PeerFetcher, copy_into_cache,
     read_small_response,
 };
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::repository::signature::{MetadataSignature, verify_metadata_signature};
-use crate::repository::{ContentId, MetadataGenerations, root};
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::packages;
-use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
-use crate::upstream::{HostHealth, Request, UpstreamClient, UpstreamComponents};
+use imirror_store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
+use imirror_upstream::{HostHealth, Request, UpstreamClient, UpstreamComponents};
+use quick_cache::sync::Cache;
+use tokio::sync::Semaphore;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
 const REMEMBERED_VALID_SIGNATURES_MAX: usize = 4096;
@@ -34,7 +33,7 @@ const REMEMBERED_VALID_SIGNATURES_MAX: usize = 4096;
 const CONCURRENT_SIGNATURE_CHECKS_MAX: usize = 2;
 
 /// Checks top-level metadata against its keyring, and keeps each detached signature with its metadata.
-pub(crate) struct SignatureVerifier {
+pub struct SignatureVerifier {
     store: Store,
     generations: Arc<MetadataGenerations>,
     hops: Arc<NodeHeaderIdentity>,
@@ -167,13 +166,13 @@ impl SignatureVerifier {
     }
 
     /// Returns whether the cached file at `url` must pass [`Self::passes_signature_check`] each time it is served.
-    pub(crate) fn checks_signature_of(&self, url: &Url) -> bool {
+    pub fn checks_signature_of(&self, url: &Url) -> bool {
         self.planner.keyring_for(url).is_some()
     }
 
     /// Returns whether cached top-level metadata has a valid signature, or needs none. The metadata may have been
     /// cached before the keyring was configured.
-    pub(crate) async fn passes_signature_check(&self, url: &Url, top_level: &Arc<CacheEntry>) -> bool {
+    pub async fn passes_signature_check(&self, url: &Url, top_level: &Arc<CacheEntry>) -> bool {
         let Some(keyring) = self.planner.keyring_for(url) else { return true };
         let Some(kind) = MetadataSignature::for_metadata_url(url) else { return false };
         if self.trusted.get(&top_level.object.0).is_some() {
@@ -216,7 +215,7 @@ impl SignatureVerifier {
     }
 
     /// Returns the cache key of the current signature, if `url` is the signature of top-level metadata.
-    pub(crate) fn current_signature_cache_key(&self, url: &Url) -> Option<KeyHash> {
+    pub fn current_signature_cache_key(&self, url: &Url) -> Option<KeyHash> {
         let top_level = self.generations.current_metadata_hash(&MetadataSignature::metadata_url_for_signature(url)?)?;
         Some(signature_cache_key(&top_level))
     }

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
-
-use crate::content::Url;
-use crate::fetch::{FetchComponents, FetchRequest, MetadataSource, MirrorClient, NodeHandles, ResponseEvaluator};
-use crate::rules::version::{conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
-use crate::store::{CacheEntry, Store};
+use imirror_content::Url;
+use imirror_content::rules::version::{conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
+use imirror_fetch::{FetchComponents, FetchRequest, MetadataSource, MirrorClient, NodeHandles, ResponseEvaluator};
+use imirror_store::{CacheEntry, Store};
 
 /// How long upstream may take to show which version of the metadata it has.
 const METADATA_COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
+use imirror_content::family::PackageManagerInfo;
+use imirror_telemetry::status::ClientQuery;
 
 use super::{client_config, help, install, login, offline, prefetch, readers, site, squid};
-use crate::family::PackageManagerInfo;
-use crate::telemetry::status::ClientQuery;
 
 const HELP_FOOTER: &str = "\
 Exit codes:

@@ -5,8 +5,9 @@ use std::io::BufReader;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
+use imirror_cluster::discovery;
+
 use super::http_client::{self, NodeResponse};
-use crate::cluster::discovery;
 
 /// The timeout for connecting, writing and reading when checking a node's health. The timeout is short, because apt
 /// starts no download until proxy detection has finished.

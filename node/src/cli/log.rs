@@ -6,6 +6,7 @@
 use std::fmt;
 use std::io::{self, IsTerminal};
 
+use imirror_telemetry::{reasons, redaction};
 use rustix::fs::fstat;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
@@ -18,7 +19,6 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::UsageError;
-use crate::telemetry::{reasons, redaction};
 
 /// Initialises logging for this process. `filter` uses the syntax of [`Targets`], and defaults to `RUST_LOG` or
 /// else to `info`.
@@ -54,8 +54,24 @@ fn parse_log_filter(filter: &str) -> Option<Targets> {
     let directives: Vec<&str> = filter.split(',').map(str::trim).filter(|directive| !directive.is_empty()).collect();
     let is_selected =
         |word: &&str| word.contains('=') || word.starts_with("imirror") || word.parse::<LevelFilter>().is_ok();
-    let filter = if directives.is_empty() { "info".to_owned() } else { directives.join(",") };
+    let for_crates = Vec::from_iter(directives.iter().copied().map(directive_for_crate));
+    let filter = if directives.is_empty() { "info".to_owned() } else { for_crates.join(",") };
     directives.iter().all(is_selected).then(|| filter.parse().ok())?
+}
+
+/// Translates `imirror::MODULE` to the path that the module has in its crate, because that path is its log target.
+fn directive_for_crate(directive: &str) -> String {
+    let Some(rest) = directive.strip_prefix("imirror::") else { return directive.to_owned() };
+    let prefix = match rest.split([':', '=']).next().unwrap_or_default() {
+        "cli" => "imirror::",
+        "config" | "fault" | "os" => "imirror_base::",
+        "family" | "repository" | "rules" => "imirror_content::",
+        "mirror_lists" => "imirror_upstream::",
+        "logins" | "python_index" | "registries" => "imirror_proxy::",
+        "search" | "squid" | "statistics" => "imirror_daemon::",
+        _ => "imirror_",
+    };
+    format!("{prefix}{rest}")
 }
 
 /// Returns whether standard error is connected to the systemd journal. The presence of `JOURNAL_STREAM` is not enough,
@@ -180,6 +196,21 @@ mod tests {
         }
         let output = init_logging(Some("waring")).unwrap_err().to_string();
         assert!(output.starts_with("--log waring: expected error, warn, info, debug, trace or off"), "{output}");
+    }
+
+    #[test]
+    fn filter_selects_a_module_in_any_crate() {
+        for (filter, target) in [
+            ("imirror=debug", "imirror_store::index"),
+            ("imirror::fetch=debug", "imirror_fetch::download::pump"),
+            ("imirror::fetch::source=debug", reasons::DOWNLOAD_SOURCE_LOG_TARGET),
+            ("imirror::os::tasks", "imirror_base::os::tasks"),
+            ("warn, imirror::logins=debug", "imirror_proxy::logins::vendor"),
+            ("imirror::cli=debug", module_path!()),
+        ] {
+            assert!(parse_log_filter(filter).unwrap().would_enable(target, &Level::DEBUG), "{filter}");
+        }
+        assert!(!parse_log_filter("imirror::fetch=debug").unwrap().would_enable("imirror_store", &Level::DEBUG));
     }
 
     #[test]

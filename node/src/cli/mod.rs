@@ -44,16 +44,16 @@ use serde::de::DeserializeOwned;
 #[doc(hidden)]
 pub use self::login::input::convert_to_url_file;
 
-use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, OutputFormat, SiteCommand};
-use crate::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
-use crate::daemon;
-use crate::os::clock::Clock;
-use crate::telemetry::status::{
+use imirror_base::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
+use imirror_base::os::clock::Clock;
+use imirror_telemetry::status::{
     CacheVerificationProgress, DrainProgress, Health, PurgeSummary, Status, UrlLookupResult,
 };
-use crate::telemetry::text::{quote_for_shell, replace_control_character, replace_control_characters};
-use crate::web::endpoint::Endpoint;
-use crate::web::queries::percent_encode;
+use imirror_telemetry::text::{quote_for_shell, replace_control_character, replace_control_characters};
+use imirror_web::endpoint::Endpoint;
+use imirror_web::queries::percent_encode;
+
+use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, OutputFormat, SiteCommand};
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
@@ -156,7 +156,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             }
             loaded.check_node_can_start()?;
             let listen = loaded.config.listen;
-            daemon::run(loaded).map_err(|error| install::apt_cacher_ng::explain_port_conflict(error, listen))?;
+            imirror_daemon::run(loaded)
+                .map_err(|error| install::apt_cacher_ng::explain_port_conflict(error, listen))?;
         }
         Command::Status(output) => {
             let socket = socket_for_read_only_command()?;

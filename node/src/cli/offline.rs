@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use imirror_base::config::units::parse_duration;
+use imirror_cluster::declarations::DECLARATION_PERIOD_MAX;
+use imirror_telemetry::status::{DeclarationResult, DeclaredOutage};
+use imirror_web::endpoint::Endpoint;
 
 use super::{OutputFormat, print_text_or_json, request_node_api};
-use crate::cluster::declarations::DECLARATION_PERIOD_MAX;
-use crate::config::units::parse_duration;
-use crate::telemetry::status::{DeclarationResult, DeclaredOutage};
-use crate::web::endpoint::Endpoint;
 
 #[derive(Debug, Args)]
 pub(super) struct OfflineArgs {

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Subcommand;
+use imirror_prefetch::PackageDirectory;
+use imirror_telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
+use imirror_telemetry::text::replace_control_characters;
+use imirror_web::endpoint::Endpoint;
 
 use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
 use super::{OutputFormat, control, offline, prepare, print_text_or_json, request_node_api};
-use crate::prefetch::PackageDirectory;
-use crate::telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
-use crate::telemetry::text::replace_control_characters;
-use crate::web::endpoint::Endpoint;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PrefetchCommand {
@@ -287,7 +287,7 @@ fn format_import_result(report: &ImportProgress) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::status::{DownloadProgress, PrefetchedBytes};
+    use imirror_telemetry::status::{DownloadProgress, PrefetchedBytes};
 
     fn example_prefetcher_status() -> PrefetcherStatus {
         let url = "http://example.org/d/pool/vlc_3_amd64.deb".into();

@@ -5,15 +5,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use imirror_cluster::declarations::DECLARED_PACKAGES_MAX;
+use imirror_telemetry::status::{DeclarationResult, Readiness, ReadinessState, ServerReadiness, Status};
+use imirror_web::endpoint::Endpoint;
+use imirror_web::queries::percent_encode;
 
 use super::offline::describe_unconfirmed;
 use super::progress::ProgressDisplay;
 use super::screen::format_bytes;
 use super::{OutputFormat, UsageError, print_text_or_json, request_node_api};
-use crate::cluster::declarations::DECLARED_PACKAGES_MAX;
-use crate::telemetry::status::{DeclarationResult, Readiness, ReadinessState, ServerReadiness, Status};
-use crate::web::endpoint::Endpoint;
-use crate::web::queries::percent_encode;
 
 const NAME_BYTES_MAX: usize = 200;
 

@@ -9,19 +9,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use imirror_base::config::public_socket_path;
+use imirror_base::os::clock::Clock;
+use imirror_telemetry::status::{
+    ClientQuery, FileListQuery, FileListing, FileSortOrder, RemovedClient, RemovedNode, Status, WhyCommandResult,
+};
+use imirror_telemetry::text::replace_control_characters;
+use imirror_web::endpoint::Endpoint;
+use imirror_web::queries::{file_list_query_string, percent_encode};
 
 use super::status::SHOWN_REPOSITORIES_MAX;
 use super::{
     OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_node_api, screen, tables, terminal_width,
 };
-use crate::config::public_socket_path;
-use crate::os::clock::Clock;
-use crate::telemetry::status::{
-    ClientQuery, FileListQuery, FileListing, FileSortOrder, RemovedClient, RemovedNode, Status, WhyCommandResult,
-};
-use crate::telemetry::text::replace_control_characters;
-use crate::web::endpoint::Endpoint;
-use crate::web::queries::{file_list_query_string, percent_encode};
 
 /// How long `imirror status` waits for a number of cached files, which a large cache or a failing peer can delay.
 const FILE_COUNT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,17 +4,16 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use unicode_width::UnicodeWidthStr;
-
-use crate::config::{DisplayedSetting, LoadedConfig};
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::{
+use imirror_base::config::{DisplayedSetting, LoadedConfig};
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::status::{
     CacheVerificationProgress, DownloadProgress, DrainProgress, FileStateAndHistory, PurgeSummary, UrlLookupResult,
     WhyCommandResult,
 };
-pub(super) use crate::telemetry::text::format_bytes;
-use crate::telemetry::text::replace_control_characters;
-pub(super) use crate::web::web_ui::table::text::truncate;
+pub(super) use imirror_telemetry::text::format_bytes;
+use imirror_telemetry::text::replace_control_characters;
+pub(super) use imirror_web::web_ui::table::text::truncate;
+use unicode_width::UnicodeWidthStr;
 
 fn format_download(download: &DownloadProgress) -> String {
     let done = match download.total {

@@ -7,21 +7,21 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use imirror_base::config::{Config, ConfigError, LoadedConfig};
+use imirror_base::os::clock::Clock;
+use imirror_cluster::discovery::addresses_to_advertise;
+use imirror_cluster::web_ui_keys::WebUiSecret;
+use imirror_cluster::{identity, site_keys};
 use imirror_common::hashing::sha256_hex;
 use imirror_protocol::token::Token;
+use imirror_telemetry::status::Status;
+use imirror_telemetry::text::quote_for_shell;
+use imirror_web::binary::{self, BinaryInfo};
+use imirror_web::endpoint::Endpoint;
+use imirror_web::setup;
 use serde::Serialize;
 
 use super::{UsageError, control, install, prompt, request_node_api, site_settings};
-use crate::cluster::discovery::addresses_to_advertise;
-use crate::cluster::web_ui_keys::WebUiSecret;
-use crate::cluster::{identity, site_keys};
-use crate::config::{Config, ConfigError, LoadedConfig};
-use crate::os::clock::Clock;
-use crate::telemetry::status::Status;
-use crate::telemetry::text::quote_for_shell;
-use crate::web::binary::{self, BinaryInfo};
-use crate::web::endpoint::Endpoint;
-use crate::web::setup;
 
 /// The maximum number of bytes to read from standard input for a site token. A valid token is much shorter.
 const TOKEN_INPUT_BYTES_MAX: u64 = 4096;

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use imirror_base::config::{CopyRecord, LoadedConfig, SettingsCopy};
+use imirror_cluster::joining::request_site_settings;
 use imirror_protocol::token::Token;
+use imirror_telemetry::text::quote_for_shell;
 
 use super::screen::truncate;
 use super::{install, sanitise_for_terminal, site};
-use crate::cluster::joining::request_site_settings;
-use crate::config::{CopyRecord, LoadedConfig, SettingsCopy};
-use crate::telemetry::text::quote_for_shell;
 
 /// A repository can have hundreds of aliases, which would push the notes off the screen.
 const SHOWN_SETTING_WIDTH_MAX: usize = 150;

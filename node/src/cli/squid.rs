@@ -12,22 +12,22 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use imirror_base::config::{ClientAddressForwarding, Config, units};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_content::Url;
+use imirror_daemon::squid::lines::{self, HelperResponse, LineSplitter, ParsedHelperRequest, SplitLine};
+use imirror_daemon::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
+use imirror_daemon::squid::snippet::{NodeRoleInSquid, RequestMatchMode, Snippet, SnippetOptions, generate_snippet};
+use imirror_daemon::squid::watch::{SnippetUpdateAction, SquidReloadScheduler};
+use imirror_telemetry::Status;
+use imirror_telemetry::status::SiteMembers;
+use imirror_web::endpoint::{Endpoint, MEMBERS_QUERY};
+use imirror_web::queries::percent_encode;
 use parking_lot::RwLock;
 
 use super::session::{ConnectionLivenessProbe, NodeConnection};
 use super::{OutputFormat, UsageError};
-use crate::config::{ClientAddressForwarding, Config, units};
-use crate::content::Url;
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::squid::lines::{self, HelperResponse, LineSplitter, ParsedHelperRequest, SplitLine};
-use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
-use crate::squid::snippet::{NodeRoleInSquid, RequestMatchMode, Snippet, SnippetOptions, generate_snippet};
-use crate::squid::watch::{SnippetUpdateAction, SquidReloadScheduler};
-use crate::telemetry::Status;
-use crate::telemetry::status::SiteMembers;
-use crate::web::endpoint::{Endpoint, MEMBERS_QUERY};
-use crate::web::queries::percent_encode;
 
 /// The timeout for requests to a node. A node that takes longer is treated as down.
 const NODE_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);

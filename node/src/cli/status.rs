@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-use super::screen::{format_bytes, format_duration, format_percent, truncate};
-use crate::family::display_name;
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::{
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::display_name;
+use imirror_telemetry::status::{
     ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, FileListing, Health, PopularPackage, Problem,
     Readiness, RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamRate, UpstreamServerTraffic,
 };
-use crate::telemetry::text::{format_minutes_ago, replace_control_characters, shorten_for_display};
-use crate::web::setup;
-use crate::web::web_ui::describe_upstreams;
+use imirror_telemetry::text::{format_minutes_ago, replace_control_characters, shorten_for_display};
+use imirror_web::setup;
+use imirror_web::web_ui::describe_upstreams;
+
+use super::screen::{format_bytes, format_duration, format_percent, truncate};
 
 /// The width of the label column.
 const LABEL_COLUMN_WIDTH: usize = 12;

@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use imirror_base::os::clock::Timestamp;
 use imirror_common::privacy::redact_login;
-
-use super::screen::wrap_lines;
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::{
+use imirror_telemetry::status::{
     BYPASS_ADVICE, BYPASS_REASONS, ClientWithLastNode, ClientsCommandOutput, FileListing, Health, Status,
 };
-use crate::telemetry::text::{format_minutes_ago, replace_control_characters};
-use crate::web::web_ui::table::Table;
-use crate::web::web_ui::{self, SiteSnapshot};
+use imirror_telemetry::text::{format_minutes_ago, replace_control_characters};
+use imirror_web::web_ui::table::Table;
+use imirror_web::web_ui::{self, SiteSnapshot};
+
+use super::screen::wrap_lines;
 
 /// The number of slow clients that follow the list of clients.
 const SHOWN_SLOW_CLIENTS_MAX: usize = 10;
@@ -126,7 +126,7 @@ fn format_table_footnotes(notes: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::status::{ClientStatistics, NodeVersionAndNetwork, RefusedClient, SiteMemberStatus};
+    use imirror_telemetry::status::{ClientStatistics, NodeVersionAndNetwork, RefusedClient, SiteMemberStatus};
 
     #[test]
     fn long_lines_are_wrapped_between_commands() {

@@ -1,9 +1,9 @@
 use clap::Parser;
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::status::{ChecksumInRepositoryMetadata, StoredObject};
+use imirror_web::binary::BinaryInfo;
 
 use super::*;
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::{ChecksumInRepositoryMetadata, StoredObject};
-use crate::web::binary::BinaryInfo;
 use std::time::Duration;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);

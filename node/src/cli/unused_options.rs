@@ -3,10 +3,10 @@
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use imirror_base::config::keys::is_covered_by;
 
 use super::arguments::{Arguments, Command, ConfigCommand, SiteCommand};
 use super::overrides;
-use crate::config::keys::is_covered_by;
 
 /// The global options that a subcommand uses.
 struct UsedOptions {

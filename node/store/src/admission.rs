@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::entropy;
+use imirror_content::KeyHash;
+
 use super::eviction::{EvictionScope, UsageAndLimits};
 use super::{CacheEntry, DiskUsageCategory, NewObjectMetadata, Store};
-use crate::content::KeyHash;
-use crate::fault::{Cause, Fault};
-use crate::os::entropy;
 
 /// A file whose size is at most the cache size divided by this number is treated like a package: any cached object can
 /// be evicted to make space for the file.
@@ -211,7 +212,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{cache_content, example_metadata, open_store_in, wait_until_indexed};
+    use crate::tests::{cache_content, example_metadata, open_store_in, wait_until_indexed};
 
     #[tokio::test]
     async fn concurrent_optional_writes_stay_within_the_limit_and_evict_no_sole_copy() {

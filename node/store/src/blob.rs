@@ -14,14 +14,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use blake3::hazmat::ChainingValue;
 use bytes::Bytes;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::mapping::FileMapping;
+use imirror_base::os::tasks;
 
 use super::blocks::{self, HASH_BLOCK_BYTES};
 use super::files::{self, CacheFiles};
 use super::object::{CacheEntry, ObjectId};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::mapping::FileMapping;
-use crate::os::tasks;
 use mapped::{ASSUMED_RESIDENT_FILE_BYTES_MAX, FILE_RECHECK_INTERVAL, MappedFile, SizeAndMtime};
 pub(super) use values::HASHED_ON_OPEN_BYTES_MAX;
 use values::load_or_compute_block_hashes;

@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Weak};
 
+use imirror_base::config::CacheSize;
+use imirror_base::fault::{Cause, ErrorSource, Fault};
+use imirror_base::os::disk::{self, DiskSpace};
+use imirror_base::os::{entropy, tasks};
+use imirror_content::KeyHash;
+use imirror_content::repository::Standing;
 use parking_lot::MutexGuard;
 
 use super::eviction::{self, EvictionCandidate, EvictionScope, UsageAndLimits};
 use super::files::CacheFiles;
 use super::index::{IndexChange, UnreferencedFiles};
 use super::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, Store, StoreInner, WritePurpose};
-use crate::config::CacheSize;
-use crate::content::KeyHash;
-use crate::fault::{Cause, ErrorSource, Fault};
-use crate::os::disk::{self, DiskSpace};
-use crate::os::{entropy, tasks};
-use crate::repository::Standing;
 
 /// Number of index entries in the random sample from which objects are chosen for eviction.
 const EVICTION_SAMPLE_ENTRIES: usize = 64;
@@ -556,13 +556,14 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use crate::os::clock::Timestamp;
+    use imirror_base::os::clock::Timestamp;
+
     use std::sync::atomic::AtomicUsize;
     use std::time::Duration;
 
     use super::*;
-    use crate::store::StoreObserver;
-    use crate::store::tests::{cache_content, key_of_url, open_store_in, wait_until_indexed};
+    use crate::StoreObserver;
+    use crate::tests::{cache_content, key_of_url, open_store_in, wait_until_indexed};
 
     const REPLICA_URL: &str = "http://example.org/replica";
 
@@ -590,7 +591,7 @@ mod tests {
         store.set_observer(candidates.clone());
         let sole = cache_content(&store, "http://example.org/sole", &[1; 100_000]).await;
         wait_until_indexed(&store);
-        let url = crate::content::Url::parse(REPLICA_URL).unwrap();
+        let url = imirror_content::Url::parse(REPLICA_URL).unwrap();
         let replica = NewObjectMetadata::new(
             url,
             key_of_url(REPLICA_URL),

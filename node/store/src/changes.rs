@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_content::repository::Standing;
+use imirror_content::{KeyHash, Url};
 use parking_lot::MutexGuard;
 
 use super::hot::HotObject;
 use super::index::{IndexChange, UnreferencedFiles};
 use super::{Blob, CacheEntry, ObjectId, Store, StoreInner, files};
-use crate::content::{KeyHash, Url};
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
-use crate::repository::Standing;
 
 /// Maximum number of queued index changes that the index writer thread collects for one batch.
 pub(super) const INDEX_CHANGES_PER_BATCH_MAX: usize = 4096;

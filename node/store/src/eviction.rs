@@ -9,14 +9,14 @@
 //! An object's value changes over time, so objects cannot be kept in a priority queue by value. Like Redis, the store
 //! instead draws a random sample and evicts its least valuable objects. The index is ordered by hash, so reading on
 //! from a random key yields a random sample without an in-memory table of all objects. A few large objects are always
-//! added to the sample (`store/large.rs`).
+//! added to the sample (`large.rs`).
 
 use std::time::Duration;
 
-use crate::family::ContentClass;
-use crate::os::clock::Timestamp;
-use crate::os::disk::DiskSpace;
-use crate::repository::Standing;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::disk::DiskSpace;
+use imirror_content::family::ContentClass;
+use imirror_content::repository::Standing;
 
 /// An object is idle once nobody has requested it for this long. The machines of a site install an update within about a
 /// week, and until then a large new package must not lose against small old ones.

@@ -21,16 +21,16 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::data_dirs::DirectoryKind;
+use imirror_content::KeyHash;
 use rustix::fs::{Access, OFlags};
 use rustix::io::Errno;
 
 use super::ObjectId;
 use super::object::{CacheEntry, EntryOnDisk};
 use super::ownership::check_cache_dir;
-use crate::content::KeyHash;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::os::data_dirs::DirectoryKind;
 
 /// The contents of the `format` file in the cache directory. Increase the number when the layout changes in a way that
 /// older or newer versions of imirror cannot read.

@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::content::KeyHash;
+use imirror_content::KeyHash;
 
 /// Number of bits in the Bloom filter, which takes 2 MiB. With a million keys, the false positive rate is about one in
 /// sixteen.

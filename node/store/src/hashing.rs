@@ -8,10 +8,11 @@ use std::os::unix::fs::FileExt;
 
 use blake3::hazmat::ChainingValue;
 use bytes::Bytes;
-pub(crate) use imirror_common::hashing::DigestHasher;
+pub use imirror_common::hashing::DigestHasher;
+
+use imirror_content::Digest;
 
 use super::blocks::{self, HASH_BLOCK_BYTES};
-use crate::content::Digest;
 
 #[allow(clippy::cast_possible_truncation)] // It is 64 KiB.
 const HASH_BLOCK_LEN: usize = HASH_BLOCK_BYTES as usize;

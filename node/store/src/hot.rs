@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use imirror_content::KeyHash;
+
 use super::{Blob, CacheEntry};
-use crate::content::KeyHash;
 
 /// Minimum number of bytes that an open cached file counts towards the configured memory budget (`memory_size`), for
 /// its mapping, page tables and bookkeeping.

@@ -16,6 +16,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_content::KeyHash;
 use parking_lot::{Mutex, MutexGuard};
 use redb::{AccessGuard, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable};
 use rustix::fs::Access;
@@ -24,10 +27,7 @@ use rustix::io::Errno;
 use super::ObjectId;
 use super::filter::BloomFilter;
 use super::object::{CacheEntry, EntryOnDisk};
-use crate::content::KeyHash;
-use crate::fault::Fault;
-use crate::os::clock::Clock;
-pub use shares::DiskUsageCategory;
+pub(crate) use shares::DiskUsageCategory;
 
 use database::{
     DatabaseWithTotals, ENTRIES_TABLE, OBJECTS_TABLE, OpenDatabase, TOTALS_TABLE, database_fault,

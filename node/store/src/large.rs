@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 
+use imirror_content::KeyHash;
+use imirror_content::family::ContentClass;
 use parking_lot::Mutex;
 
 use super::CacheEntry;
 use super::index::IndexChange;
-use crate::content::KeyHash;
-use crate::family::ContentClass;
 
 /// Objects of at least this many bytes are tracked as large objects for eviction. Most packages are less than a tenth
 /// of this size.

@@ -7,9 +7,8 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use imirror_base::os::mapping::FileMapping;
 use parking_lot::{Mutex, MutexGuard};
-
-use crate::os::mapping::FileMapping;
 
 /// A download's file that is created on demand. Until then, the first chunk of the download is held in memory.
 #[derive(Default)]

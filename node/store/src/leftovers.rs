@@ -9,10 +9,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, UNIX_EPOCH};
 
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::data_dirs::DirectoryKind;
+
 use super::files::{self, CacheFiles};
 use super::{KeyHash, Store};
-use crate::os::clock::Timestamp;
-use crate::os::data_dirs::DirectoryKind;
 
 /// An interrupted download is deleted if its partial file has not been written for this long.
 const SUSPENDED_DOWNLOAD_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);

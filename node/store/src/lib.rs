@@ -36,12 +36,12 @@
 //!
 //! | resource | holder | the holder waits for | when none is left |
 //! |---|---|---|---|
-//! | client connections (`server/connection_limit.rs`) | a client | anything below | 503 after a short wait |
-//! | read-ahead slots (`proxy/read_ahead.rs`) | a pipelined request | its fetch | the request starts when it is due |
+//! | client connections (`server/src/connection_limit.rs`) | a client | anything below | 503 after a short wait |
+//! | read-ahead slots (`proxy/src/read_ahead.rs`) | a pipelined request | its fetch | the request starts when it is due |
 //! | the locks of a revalidation, an index load and a mirror list (`snapshots/`, `mirror_lists/`) | the first request | a fetch of the node, which needs no download slot | others wait for the same result |
-//! | download slots (`fetch/download/slots.rs`) | a fetch, and then its download | its source, and the writers | 503 at once |
+//! | download slots (`fetch/src/download/slots.rs`) | a fetch, and then its download | its source, and the writers | 503 at once |
 //! | download leases, and streams to a peer (`cluster/`) | a fetch or a download | upstream, or a peer's download | the next source, after a deadline |
-//! | lanes at a host, and then at the parent proxy (`upstream/limits/`) | a request and its body | upstream, and the writers | a queue for each client |
+//! | lanes at a host, and then at the parent proxy (`upstream/src/limits/`) | a request and its body | upstream, and the writers | a queue for each client |
 //! | name lookups, signature checks and the patching of an index | a blocking thread | the resolver, the CPU or the disk | a queue |
 //! | the places for syncing and resuming (`run_long_job`) | a download or its hashing job, without a thread | a disk job | a queue |
 //! | the threads of the [writers](Store::writers) | one poll of a download or of its hashing job | the locks above, and the disk | a queue, or no caching if [stalled](Store::stall_fault) |
@@ -54,6 +54,7 @@
 //! much of the runtime's blocking pool free. The threads that serve clients take none of the locks above, which debug builds
 //! check, so hits from memory and the health check work while the disk has stalled. The queues of the access log and of the
 //! messages to a peer never make their sender wait.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 mod admission;
 mod blob;
@@ -107,23 +108,23 @@ pub use blob::{Blob, VerifiedBytesLocation};
 pub use blocks::BlockHashes;
 pub use changes::StoreObserver;
 pub use eviction::TIME_UNTIL_DEAD;
-pub(crate) use hashing::DigestHasher;
+pub use hashing::DigestHasher;
 pub use hot::HotObject;
-pub use index::DiskUsageCategory;
+pub(crate) use index::DiskUsageCategory;
 pub use object::{CacheEntry, CachedResponseHead, NewObjectMetadata, ObjectId};
 pub use partial::{BYTES_PER_WRITE_MAX, PartialObject};
 pub use summaries::EntrySummary;
 pub use walk::VerifyReport;
 
-use crate::config::CacheSize;
-use crate::content::KeyHash;
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Clock;
-use crate::os::disk::{self, DiskSpace};
-use crate::os::workers::WorkerPool;
-use crate::os::{limits, tasks};
 use files::CacheFiles;
 use hot::{HotObjectMemoryWeighter, OPEN_FILE_OVERHEAD_BYTES_MIN};
+use imirror_base::config::CacheSize;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::disk::{self, DiskSpace};
+use imirror_base::os::workers::WorkerPool;
+use imirror_base::os::{limits, tasks};
+use imirror_content::KeyHash;
 use index::{Index, IndexChange};
 use large::LargeObjects;
 use leftovers::PartialDownloadFiles;
@@ -477,7 +478,7 @@ fn check_cache_dir_lock_result(locked: rustix::io::Result<()>, dir: &Path) -> Re
 
 /// Like [`run_blocking`], for a download's work that can take long on a healthy disk, such as syncing its file. Only a few
 /// such jobs run at once, so that they leave the other places to hits.
-pub(crate) async fn run_long_job<T: Send + 'static>(
+pub async fn run_long_job<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
@@ -487,7 +488,7 @@ pub(crate) async fn run_long_job<T: Send + 'static>(
     run_blocking(name, work).await
 }
 
-pub(crate) async fn run_blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {

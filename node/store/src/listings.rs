@@ -6,12 +6,12 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::Ordering;
 
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::{KeyHash, Url};
 use parking_lot::Mutex;
 
 use super::index::IndexChange;
 use super::{CacheEntry, Store};
-use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, classify_url};
 
 /// Maximum number of keys that wait for an index to list their package. Most packages have two. A full queue takes about
 /// 3 MiB, and 0.4 s of CPU time for each check.

@@ -5,11 +5,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use imirror_base::fault::{Cause, Fault};
+
 use super::files::CacheFiles;
 use super::leftovers::PartialDownloadFiles;
 use super::ownership::check_cache_dir;
 use super::{Store, lock_cache_dir};
-use crate::fault::{Cause, Fault};
 
 /// The device (`st_dev`) that held the cache directory when it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +114,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::open_store_in;
+    use crate::tests::open_store_in;
 
     #[tokio::test]
     async fn reopening_is_retried_while_another_process_holds_the_lock() {

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_content::KeyHash;
 use parking_lot::MutexGuard;
 
 use super::blob::IN_MEMORY_OBJECT_BYTES_MAX;
 use super::hot::HotObject;
 use super::index::IndexChange;
 use super::{Blob, CacheEntry, CachedResponseHead, NewObjectMetadata, ObjectId, Store, run_blocking};
-use crate::content::KeyHash;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
 
 /// Interval at which the use counts and timestamps of cached objects are written to the index.
 pub(super) const HIT_STATS_WRITE_INTERVAL: Duration = Duration::from_secs(60);

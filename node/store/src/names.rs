@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use imirror_base::fault::Fault;
+use imirror_content::rules::cross_server;
+use imirror_content::{Algorithm, Digest, KeyHash, Url};
+
 use super::blob::Blob;
 use super::hashing::DigestHasher;
 use super::index::IndexChange;
 use super::{CacheEntry, HotObject, NewObjectMetadata, ObjectId, Store, run_blocking};
-use crate::content::{Algorithm, Digest, KeyHash, Url};
-use crate::fault::Fault;
-use crate::rules::cross_server;
 
 /// Number of bytes read at a time when computing the digest of a cached object.
 const DIGEST_READ_CHUNK_BYTES: u64 = 1024 * 1024;
@@ -29,7 +30,7 @@ impl Store {
     }
 
     /// Like [`Self::add_key_for_object`], but blocks the calling thread.
-    pub(crate) fn add_key_for_object_blocking(
+    pub fn add_key_for_object_blocking(
         &self,
         entry: &Arc<CacheEntry>,
         key: KeyHash,
@@ -136,7 +137,7 @@ impl Store {
     }
 
     /// Like [`Self::link_url_and_digest`], but blocks the calling thread.
-    pub(crate) fn link_url_and_digest_blocking(&self, entry: &Arc<CacheEntry>) -> Result<(), Fault> {
+    pub fn link_url_and_digest_blocking(&self, entry: &Arc<CacheEntry>) -> Result<(), Fault> {
         let Some(other) = entry.counterpart_url_or_digest_key() else { return Ok(()) };
         if self.0.index.look_up(&other)?.is_none_or(|indexed| indexed.object != entry.object) {
             self.add_key_for_object_blocking(entry, other, entry.url.clone())?;
@@ -275,7 +276,7 @@ fn compute_digest(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{cache_content, open_store_in};
+    use crate::tests::{cache_content, open_store_in};
 
     const EXAMPLE_URL: &str = "http://a.example.org/p";
 

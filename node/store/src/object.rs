@@ -4,16 +4,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{fmt, io};
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use imirror_base::os::clock::Timestamp;
 use imirror_common::by_digest::DigestRequest;
 use imirror_common::digest::Algorithm;
+use imirror_content::family::ContentClass;
+use imirror_content::{Digest, KeyHash, Url};
 use serde::{Deserialize, Serialize};
 
 use super::files::{verify_checksum, with_checksum};
-use crate::content::{Digest, KeyHash, Url};
-use crate::family::ContentClass;
-use crate::os::clock::Timestamp;
-pub use crate::rules::CachedResponseHead;
-use crate::rules::FileVersion;
+pub use imirror_content::rules::CachedResponseHead;
+use imirror_content::rules::FileVersion;
 
 /// The BLAKE3 hash of an object's content, which is also its file name.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct ObjectId(pub [u8; 32]);
 
 impl ObjectId {
     /// Parses 64 hexadecimal digits.
-    pub fn from_hex(hex: &str) -> Option<Self> {
+    pub(crate) fn from_hex(hex: &str) -> Option<Self> {
         blake3::Hash::from_hex(hex).ok().map(|hash| Self(*hash.as_bytes()))
     }
 }
@@ -133,7 +133,7 @@ impl CacheEntry {
         Timestamp(self.used_at.load(Ordering::Relaxed))
     }
 
-    pub fn use_count(&self) -> u64 {
+    pub(crate) fn use_count(&self) -> u64 {
         self.uses.load(Ordering::Relaxed)
     }
 
@@ -286,9 +286,9 @@ pub(super) fn decode_status_and_headers(status: u16, headers: &[(String, Vec<u8>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::Algorithm;
-    use crate::store::DiskUsageCategory;
-    use crate::store::tests::example_metadata;
+    use crate::DiskUsageCategory;
+    use crate::tests::example_metadata;
+    use imirror_content::Algorithm;
 
     #[test]
     fn listing_is_stored_in_a_byte_that_earlier_releases_ignore_and_omit() {

@@ -7,9 +7,10 @@ use std::fs::{self, DirEntry};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::data_dirs::DirectoryKind;
+
 use super::files::{CACHE_FORMAT_MARKER, CACHE_FORMAT_PREFIX, open_regular_file, verify_checksum};
-use crate::fault::{Cause, Fault};
-use crate::os::data_dirs::DirectoryKind;
 
 /// This is more than the files need by which a cache is recognised.
 const SAMPLE_BYTES_MAX: u64 = 64 << 10;
@@ -82,9 +83,9 @@ fn read_sample(path: &Path) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::clock::Clock;
-    use crate::store::Store;
-    use crate::store::tests::{cache_content, example_store_options, open_store_in, wait_until_indexed};
+    use crate::Store;
+    use crate::tests::{cache_content, example_store_options, open_store_in, wait_until_indexed};
+    use imirror_base::os::clock::Clock;
 
     fn write(dir: &Path, name: &str, content: &str) -> PathBuf {
         let path = dir.join(name);

@@ -14,6 +14,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::mapping::FileMapping;
+use imirror_base::os::tasks;
+use imirror_content::rules::FileVersion;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::FallocateFlags;
 
@@ -23,11 +28,6 @@ use super::lazy_file::{LazyFile, OpenDownloadFile};
 use super::leftovers::ActiveDownloadGuard;
 use super::object::NewObjectMetadata;
 use super::{ObjectId, Store, WritePurpose};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
-use crate::os::mapping::FileMapping;
-use crate::os::tasks;
-use crate::rules::FileVersion;
 
 /// Maximum number of bytes in one write to a download's file. The kernel caches the data in folios (groups of pages) of
 /// up to this size, and larger folios are cheaper to write and to send. The size is limited because a virtual machine

@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
+use imirror_base::config::CacheSize;
+use imirror_base::fault::Fault;
+use imirror_base::os::data_dirs::DirectoryKind;
+
 use super::ownership::check_cache_dir;
 use super::{CacheEntry, Store, StoreOptions};
-use crate::config::CacheSize;
-use crate::fault::Fault;
-use crate::os::data_dirs::DirectoryKind;
 
 const DIRECTORY_NAME: &str = "private-store";
 
@@ -59,8 +60,8 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use crate::fault::Fault;
-    use crate::store::tests::{cache_content, open_store_in, wait_until_indexed};
+    use crate::tests::{cache_content, open_store_in, wait_until_indexed};
+    use imirror_base::fault::Fault;
 
     #[tokio::test]
     async fn private_file_takes_space_in_the_main_store_but_is_not_found_there() {

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::KeyHash;
+
 use super::changes::OBJECTS_PER_DELETE_BATCH;
 use super::index::IndexChange;
 use super::{CacheEntry, Store, files, run_blocking};
-use crate::content::KeyHash;
-use crate::fault::{Cause, Fault};
 
 impl Store {
     /// Removes an object if the read error `fault` shows that the object is damaged, and returns whether it was

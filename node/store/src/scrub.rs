@@ -8,13 +8,13 @@ use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_content::KeyHash;
 use serde::{Deserialize, Serialize};
 
 use super::files::{verify_checksum, with_checksum};
 use super::{Blob, CacheEntry, Store, StoreInner};
-use crate::content::KeyHash;
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
 
 /// Duration of one scrub pass, which verifies every cached object.
 const SCRUB_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -163,7 +163,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{cache_content, corrupt_cached_byte, open_store_in, wait_until_indexed};
+    use crate::tests::{cache_content, corrupt_cached_byte, open_store_in, wait_until_indexed};
 
     #[test]
     fn scrub_times_of_keys_are_spread_evenly_over_the_month() {
@@ -205,7 +205,7 @@ mod tests {
                 // Simulate a restart.
                 store.close();
                 drop(store);
-                store = Store::open(crate::store::tests::example_store_options(&dir, &clock)).unwrap();
+                store = Store::open(crate::tests::example_store_options(&dir, &clock)).unwrap();
             }
             let mut progress = store.load_scrub_progress();
             let before = progress.next;

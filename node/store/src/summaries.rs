@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::ContentClass;
+use imirror_content::{Digest, KeyHash};
 use serde::Deserialize;
 
 use super::{CacheEntry, ObjectId, Store};
-use crate::content::{Digest, KeyHash};
-use crate::family::ContentClass;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
 
 /// Number of index entries read per redb transaction. Transactions are kept short because redb cannot reuse freed pages
 /// while one is open.
@@ -116,7 +116,7 @@ fn hits_from_use_count(uses: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{cache_content, open_store_in};
+    use crate::tests::{cache_content, open_store_in};
 
     #[tokio::test]
     async fn summaries_match_the_entries_and_include_unwritten_hits() {

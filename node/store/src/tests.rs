@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use imirror_base::fault::Cause;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::Url;
+use imirror_content::family::ContentClass;
 use tempfile::TempDir;
 
 use super::*;
-use crate::content::Url;
-use crate::family::ContentClass;
-use crate::fault::Cause;
-use crate::os::clock::Timestamp;
 use changes::{INDEX_CHANGES_PER_BATCH_MAX, UNWRITTEN_INDEX_CHANGES_MAX};
 
 pub(super) fn example_store_options(dir: &TempDir, clock: &Clock) -> StoreOptions {
@@ -779,7 +779,7 @@ async fn digest_entry_is_evicted_together_with_the_last_url_of_its_object() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
     let entry = cache_content(&store, URL_A, &[1; 1000]).await;
-    let entry = store.entry_with_digest(&entry, crate::content::Algorithm::Sha256).await.unwrap();
+    let entry = store.entry_with_digest(&entry, imirror_content::Algorithm::Sha256).await.unwrap();
     let digest_key = entry.digest.as_ref().unwrap().content_cache_key().unwrap();
     store.0.hot.remove(&key_of_url(URL_A));
     let mirrored = store.add_key_for_object(&entry, key_of_url(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
@@ -810,7 +810,7 @@ async fn walk_includes_an_entry_that_is_still_waiting_for_the_disk() {
 
 #[tokio::test]
 async fn cached_object_gets_another_entry_only_with_its_true_digest() {
-    use crate::content::{Algorithm, Digest};
+    use imirror_content::{Algorithm, Digest};
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
     let entry = cache_content(&store, URL_A, b"a").await;

@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::KeyHash;
 use serde::Serialize;
 
 use super::index::IndexChange;
 use super::{Blob, CacheEntry, Store, run_blocking};
-use crate::content::KeyHash;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
 
 /// Number of entries read per transaction when iterating over the whole index.
 const ENTRIES_PER_READ_TRANSACTION: usize = 256;

@@ -6,11 +6,12 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+use imirror_base::os::clock::Clock;
+
 use super::changes::INDEX_CHANGES_PER_BATCH_MAX;
 use super::index::IndexChange;
 use super::lookup::HIT_STATS_WRITE_INTERVAL;
 use super::{Store, StoreInner};
-use crate::os::clock::Clock;
 
 /// The bounds of the time for which the index writer thread waits for more changes to write in the same batch. A power
 /// cut loses the files of that time.

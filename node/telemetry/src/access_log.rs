@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use imirror_base::config;
+use imirror_base::fault::Fault;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::status::LoggedRequest;
 use super::{AccessRecord, format, log_search};
-use crate::config;
-use crate::fault::Fault;
 
 /// The maximum number of bytes of access log lines that wait to be written. Lines that do not fit are dropped.
 const QUEUED_LOG_BYTES_MAX: usize = 1024 * 1024;
@@ -128,7 +128,7 @@ impl AccessLog {
     }
 
     /// Returns the number of lines that were lost because the disk was too slow or a write failed.
-    pub fn dropped_line_count(&self) -> u64 {
+    pub(crate) fn dropped_line_count(&self) -> u64 {
         self.shared.dropped.load(Ordering::Relaxed)
     }
 
@@ -308,8 +308,8 @@ impl OpenLogFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::clock::Timestamp;
-    use crate::rules::outcome::{Outcome, RequestedContentKind};
+    use imirror_base::os::clock::Timestamp;
+    use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
 
     fn example_record(url: &str) -> AccessRecord<'_> {
         AccessRecord {

@@ -3,11 +3,11 @@
 
 use std::collections::VecDeque;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Timestamp;
 use parking_lot::Mutex;
 
 use super::status::RecentFailure;
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
 
 /// The maximum number of entries in the list of recent failures. The oldest are dropped first.
 const RECENT_FAILURES_MAX: usize = 20;

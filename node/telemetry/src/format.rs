@@ -6,9 +6,10 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write};
 
+use imirror_base::config;
+use imirror_base::os::clock::Timestamp;
+
 use super::{AccessRecord, redaction};
-use crate::config;
-use crate::os::clock::Timestamp;
 
 /// The maximum length of a logged URL, in bytes. Longer URLs are truncated.
 const LOGGED_URL_BYTES_MAX: usize = 4096;
@@ -196,7 +197,7 @@ fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::outcome::{Outcome, RequestedContentKind};
+    use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
     use proptest::prelude::*;
     use std::net::IpAddr;
     use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Counters, the access log and the traffic history. The code that handles requests records events here, and
-//! administrators and monitoring systems read the results. This module never influences how a request is handled.
+//! administrators and monitoring systems read the results. This crate never influences how a request is handled.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
-pub mod access_log;
+mod access_log;
 mod client_system;
 mod counter;
 mod exposition;
@@ -26,13 +27,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use access_log::AccessLog;
-pub use status::{Status, TrafficSinceStart};
+pub use status::Status;
+pub(crate) use status::TrafficSinceStart;
 
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::rules::outcome::{Outcome, RequestedContentKind};
 use counter::{Counter, Metric, SingleLabelCounter};
 use failures::RecentFailures;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
 use recent_requests::RecentRequests;
 pub use repository_savings::RepositorySavings;
 use savings::UsageStatistics;

@@ -6,11 +6,11 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::rules::outcome::{Outcome, SquidHierarchy};
 use serde_json::Value;
 
 use super::status::LoggedRequest;
-use crate::os::clock::Timestamp;
-use crate::rules::outcome::{Outcome, SquidHierarchy};
 
 /// The number of bytes that are searched at the end of each log file. This covers weeks of traffic on a busy node and
 /// takes a fraction of a second.
@@ -153,9 +153,9 @@ fn host_from_hierarchy_field(from: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config;
-    use crate::rules::outcome::RequestedContentKind;
-    use crate::telemetry::{AccessRecord, format};
+    use crate::{AccessRecord, format};
+    use imirror_base::config;
+    use imirror_content::rules::outcome::RequestedContentKind;
     use std::time::Duration;
 
     #[test]

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::process;
+use imirror_content::repository::TopLevelMetadataStatus;
+
 use super::Telemetry;
 use super::exposition::MetricsPage;
 use super::status::{BYPASS_REASONS, Health, Problem, ProblemKind, Status};
-use crate::os::clock::Timestamp;
-use crate::os::process;
-use crate::repository::TopLevelMetadataStatus;
 
 /// Counters for the traffic between this node and its peers since the node started.
 #[derive(Debug, Clone, Copy, Default)]
@@ -246,8 +247,8 @@ fn write_process_metrics(page: &mut MetricsPage) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::outcome::RequestedContentKind;
-    use crate::telemetry::ByteSource;
+    use crate::ByteSource;
+    use imirror_content::rules::outcome::RequestedContentKind;
 
     #[test]
     fn every_sample_follows_its_family_header() {
@@ -256,7 +257,7 @@ mod tests {
         telemetry.count_bytes_from_upstream(9);
         telemetry.count_icp_response("hit");
         telemetry.count_invalid_icp_query("malformed");
-        telemetry.count_and_record_failure(Timestamp(0), "/x", &crate::fault::Fault::bad_request("x"));
+        telemetry.count_and_record_failure(Timestamp(0), "/x", &imirror_base::fault::Fault::bad_request("x"));
         let mut status = Status::example();
         status.node.name = "a\"b".into();
         let page =

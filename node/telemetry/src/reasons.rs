@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::LazyLock;
 
+use imirror_base::os::clock::Clock;
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -15,7 +16,6 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
 use super::status::{LogEventKind, UrlLogEvent};
-use crate::os::clock::Clock;
 
 /// The maximum number of log events that are kept in memory for `imirror why`. The limit applies separately to events
 /// about the choice of a download source and to all other events. The oldest are dropped first.
@@ -26,7 +26,7 @@ const LOG_MESSAGE_CHARS_MAX: usize = 300;
 
 /// The `tracing` target of the log events that explain why a download came from a particular peer or server. Every
 /// download logs such an event, so these events are kept in a separate queue, where they cannot displace rarer events.
-pub const DOWNLOAD_SOURCE_LOG_TARGET: &str = "imirror::fetch::source";
+pub const DOWNLOAD_SOURCE_LOG_TARGET: &str = "imirror_fetch::source";
 
 static RECENT_URL_LOG_EVENTS: Mutex<VecDeque<UrlLogEvent>> = Mutex::new(VecDeque::new());
 static RECENT_DOWNLOAD_SOURCE_EVENTS: Mutex<VecDeque<UrlLogEvent>> = Mutex::new(VecDeque::new());

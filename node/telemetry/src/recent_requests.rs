@@ -3,11 +3,11 @@
 
 use std::collections::VecDeque;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
 use parking_lot::Mutex;
 
 use super::status::RecentRequest;
-use crate::os::clock::Timestamp;
-use crate::rules::outcome::{Outcome, RequestedContentKind};
 
 /// The number of recent requests that each node keeps for the web UI.
 const RECENT_REQUESTS_MAX: usize = 30;

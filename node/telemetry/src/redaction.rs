@@ -4,12 +4,13 @@ use std::borrow::Cow;
 
 pub use imirror_common::privacy::redact_secrets_in_urls;
 
+use imirror_content::repository::TopLevelMetadataStatus;
+
 use super::status::{
     ChecksumInRepositoryMetadata, DownloadProgress, FileStateAndHistory, Health, ImportProgress, LoggedRequest,
     PeerStatusReport, PrefetchPackageStatus, PrefetcherStatus, PreparationStatus, RecentFailure, RecentRequest,
     RepositoryStatus, SiteMemberStatus, SiteStatus, Status, UrlLogEvent, UrlLookupResult, WhyCommandResult,
 };
-use crate::repository::TopLevelMetadataStatus;
 
 /// A value with text fields that must be redacted before it is displayed or returned by the API.
 pub trait RedactSecrets {
@@ -126,7 +127,7 @@ mod tests {
             refused_hosts: vec!["x".into()],
             reaches_other_hosts: false,
         };
-        let outcome = crate::rules::outcome::Outcome::Hit;
+        let outcome = imirror_content::rules::outcome::Outcome::Hit;
         status.recent_requests.push(RecentRequest { at: status.node.started, url: "x".into(), outcome, bytes: 1 });
         status.site.nodes[0].report = Some(PeerStatusReport::from_status(status.clone(), health.clone()));
         // These fields never contain a URL. They hold names, IDs, addresses, times, or a hierarchy code with a host.

@@ -15,11 +15,11 @@ const ACCOUNTS_MAX: usize = 1024;
 pub struct RepositorySavings(BTreeMap<String, u64>);
 
 impl RepositorySavings {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn add(&mut self, account: &str, bytes: u64) {
+    pub(crate) fn add(&mut self, account: &str, bytes: u64) {
         if let Some(sum) = self.0.get_mut(account) {
             *sum = sum.saturating_add(bytes);
             return;
@@ -65,8 +65,8 @@ impl RedactSecrets for RepositorySavings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::Url;
-    use crate::repository::KnownRepositories;
+    use imirror_content::Url;
+    use imirror_content::repository::KnownRepositories;
 
     #[test]
     fn many_small_accounts_do_not_displace_a_large_one() {

@@ -5,6 +5,8 @@ use std::hash::Hash;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::rules::outcome::Outcome;
 use parking_lot::Mutex;
 
 use super::client_system::SystemEvidence;
@@ -12,8 +14,6 @@ use super::status::{
     ClientActivity, ClientNote, ClientStatistics, RefusedClient, RepositoryReport, SlowClient, UpstreamServerTraffic,
 };
 use super::waits::{ClientWaits, TimedResponse};
-use crate::os::clock::Timestamp;
-use crate::rules::outcome::Outcome;
 
 /// The maximum number of clients for which each table keeps statistics. When a table exceeds the limit, it drops the
 /// half of its clients that were seen longest ago.

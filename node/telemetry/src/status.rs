@@ -19,16 +19,16 @@ mod why;
 
 use std::collections::BTreeMap;
 
+use imirror_base::os::clock::Timestamp;
 use imirror_common::site_key::SiteKey;
+use imirror_content::repository::TopLevelMetadataStatus;
+use imirror_content::rules::outcome::Outcome;
 use serde::{Deserialize, Serialize};
 
 use super::RepositorySavings;
 use super::history::TrafficTotals;
-use crate::os::clock::Timestamp;
-use crate::repository::TopLevelMetadataStatus;
-use crate::rules::outcome::Outcome;
 pub use address_tests::{AddressFailure, AddressKind, AddressTest};
-pub use bypass::{BYPASS_ADVICE, BYPASS_REASONS, BypassReason, RepositoryReport};
+pub use bypass::{BYPASS_ADVICE, BYPASS_REASONS, RepositoryReport};
 pub(super) use client_activity::start_of_minute;
 pub use client_activity::{ClientActivity, ClientError, ClientNote, RequestsInMinute};
 pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput, RemovedClient};
@@ -42,7 +42,7 @@ pub use results::{
     PrefetchedBytes, PurgeSummary, StoredObject, UrlLookupResult,
 };
 pub use settings::SettingsStatus;
-pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
+pub use site::{ClientWithLastNode, PeerStatusReport};
 pub use slowness::{SlowClient, SlowDownload, UpstreamRate, WaitCause};
 pub use uplink::{MirrorWeakness, ParentProxyCheck, UplinkCheck, WeakMirror};
 pub use why::{Audience, FileStateAndHistory, LogEventKind, LoggedRequest, UrlLogEvent, WhyCommandResult};
@@ -148,7 +148,7 @@ impl std::fmt::Display for UpstreamLimit {
 #[cfg(debug_assertions)]
 impl Status {
     /// Returns the status of a small, busy node, for tests of the code that displays a status.
-    pub(crate) fn example() -> Self {
+    pub fn example() -> Self {
         let history = DailyAndAllTimeTraffic {
             today: TrafficTotals {
                 bytes_to_clients: 3 << 30,
@@ -686,11 +686,11 @@ pub struct Health {
 
 /// Serialises timestamps in RFC 3339 format: `2026-11-01T09:43:05.123Z`.
 mod rfc3339 {
+    use imirror_base::os::clock::Timestamp;
     use serde::de::{Deserialize, Deserializer, Error};
     use serde::ser::Serializer;
 
-    use crate::os::clock::Timestamp;
-    use crate::telemetry::format;
+    use crate::format;
 
     pub(super) fn serialize<S: Serializer>(at: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
         let mut text = String::new();

@@ -3,16 +3,17 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+
 use super::waits::bytes_per_second;
-use crate::os::clock::Timestamp;
-pub use crate::os::terminal::{quote_for_shell, replace_control_character, replace_control_characters};
+pub use imirror_base::os::terminal::{quote_for_shell, replace_control_character, replace_control_characters};
 
 /// The maximum length of a host name (RFC 1035, section 2.3.4).
 const HOST_NAME_LEN_MAX: usize = 253;
 
 /// Returns whether a client's host name is safe to display. It must not contain unusual characters, or look like an
 /// IP address, which could be mistaken for the address of another client.
-pub(crate) fn is_displayable_host_name(name: &str) -> bool {
+pub fn is_displayable_host_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     (1..=HOST_NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed) && name.parse::<IpAddr>().is_err()
 }
@@ -66,7 +67,7 @@ pub fn format_bytes(bytes: u64) -> String {
 }
 
 /// Formats the duration of a transfer, such as `12 ms`, `95 s` or `4 min`.
-pub fn format_transfer_time(time: Duration) -> String {
+pub(crate) fn format_transfer_time(time: Duration) -> String {
     match time.as_secs() {
         ..2 => format!("{} ms", time.as_millis()),
         seconds @ 2..180 => format!("{seconds} s"),

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use parking_lot::Mutex;
 
 use super::status::{UpstreamRate, start_of_minute};
 use super::waits::bytes_per_second;
-use crate::os::clock::Timestamp;
 
 const HOSTS_MAX: usize = 100;
 

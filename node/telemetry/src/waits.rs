@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+
 use super::status::{SlowDownload, WaitCause, start_of_minute};
-use crate::os::clock::Timestamp;
 
 /// A shorter delay is not attributed to the client or to the node. Hits that take less time are not examined at all.
 pub const NOTICEABLE_DELAY: Duration = Duration::from_secs(1);

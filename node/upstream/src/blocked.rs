@@ -2,14 +2,14 @@
 //! unchanged. The node reports which proxy sent it and what the proxy's administrator must allow.
 
 use http::{HeaderMap, StatusCode};
+use imirror_base::config::ParentProxy;
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url, is_html};
+use imirror_content::rules::packages::has_html_content_type;
 
 use super::connections::parent::{self, EXCEPTION_ADVICE};
 use super::request::UpstreamResponse;
-use crate::config::ParentProxy;
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url, is_html};
-use crate::fault::{Cause, Fault};
-use crate::rules::packages::has_html_content_type;
 
 /// The header with which Squid marks its own error pages.
 const SQUID_ERROR_HEADER: &str = "x-squid-error";

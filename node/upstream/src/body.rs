@@ -10,6 +10,8 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http_body::{Body, Frame, SizeHint};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::rate::RateLimiter;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
@@ -18,8 +20,6 @@ use super::http_versions::exchange::{Http1Body, fault_from_hyper_error};
 use super::http_versions::http2::Http2Body;
 use super::http_versions::pipelining::PipelinedBody;
 use super::limits::queue::Ticket;
-use crate::fault::{Cause, Fault};
-use crate::os::rate::RateLimiter;
 
 /// The transport that delivers a response body.
 pub(super) enum BodySource {

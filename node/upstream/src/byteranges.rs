@@ -5,10 +5,10 @@ use std::ops::Range;
 use bytes::{Buf, Bytes};
 use http::header::CONTENT_RANGE;
 use http::{HeaderMap, HeaderValue};
+use imirror_base::fault::Fault;
+use imirror_content::rules::resume::ContentRange;
 
 use super::UpstreamResponse;
-use crate::fault::Fault;
-use crate::rules::resume::ContentRange;
 
 /// Limits for the boundary and the headers of one part.
 const PART_HEAD_BYTES_MAX: usize = 4096;

@@ -2,9 +2,9 @@
 
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Request};
+use imirror_base::fault::Fault;
 
 use super::connections::tls::PrivateTls;
-use crate::fault::Fault;
 
 /// What one request sends to prove the node's login. It has no `Debug`, so that it cannot be logged.
 #[derive(Clone, Default)]

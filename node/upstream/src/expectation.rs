@@ -8,10 +8,9 @@ use http::header::{
     IF_UNMODIFIED_SINCE, RANGE, TRANSFER_ENCODING,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
-
-use crate::fault::{Cause, Fault};
-use crate::rules::quirks;
-use crate::rules::resume::{ContentRange, parse_decimal};
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::rules::quirks;
+use imirror_content::rules::resume::{ContentRange, parse_decimal};
 
 /// The properties of a request that determine which responses are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

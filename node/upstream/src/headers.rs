@@ -6,9 +6,9 @@ use std::num::NonZeroU8;
 use http::header::{CONTENT_LENGTH, EXPECT, HOST, USER_AGENT, VIA};
 use http::{HeaderMap, HeaderValue};
 use imirror_common::headers::{remove_headers_if, strip_hop_by_hop};
+use imirror_content::family::package_manager_for_user_agent;
 
 use super::{ClientId, Parallelism};
-use crate::family::package_manager_for_user_agent;
 
 /// Removes the headers that must not be sent upstream as they are. `Host` is later derived from the URL, and the node
 /// has already handled `Expect`. A `Content-Length` without a body is removed, because the server would read the next

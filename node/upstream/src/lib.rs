@@ -2,7 +2,7 @@
 //!
 //! `UpstreamComponents` lists the components in the order of their dependencies. The other modules, such as `request`,
 //! `body`, `http_versions` and the queues in `limits`, are their parts and use no component.
-//! Silence alone never makes this module repeat a request; `fetch/attempts.rs` decides that.
+//! Silence alone never makes this crate repeat a request; `fetch/src/attempts.rs` decides that.
 //!
 //! # A request to upstream
 //!
@@ -13,6 +13,7 @@
 //! 4. `HttpTransport` takes an idle connection, or has `Connector` open one, within the `ParentLimit` if it uses the
 //!    parent proxy. If that is slow, `Detours` tries another server. The transport then validates the response.
 //! 5. `HostHealth` records the result, and `UplinkChecks` sends the test requests.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 mod blocked;
 mod body;
@@ -21,10 +22,13 @@ mod client;
 mod connections;
 mod credentials;
 mod expectation;
+#[cfg(debug_assertions)]
+mod fixtures;
 mod headers;
 mod host_health;
 mod http_versions;
 mod limits;
+pub mod mirror_lists;
 mod redirect;
 mod refusals;
 mod request;
@@ -43,9 +47,8 @@ pub use client::UpstreamClient;
 pub use client::registries::registry_key;
 pub use connections::connect::Connector;
 pub use connections::destination::{ListenAddress, is_ordinary_destination};
-pub use connections::idle::IdleConnections;
+pub(crate) use connections::idle::IdleConnections;
 pub use connections::next_hop::NextHop;
-pub use connections::stream::UpstreamStream;
 pub use connections::tls::PrivateTls;
 pub use credentials::Credentials;
 pub use headers::{
@@ -59,23 +62,23 @@ pub use limits::dispatch::HostLimits;
 pub use limits::limiter::{ClientId, Parallelism, SMALL_FILE_BYTES_MAX};
 pub use limits::order::RequestOrder;
 pub use limits::requester::{ClientPresence, Requester, UnadmittedRequester};
-pub use redirect::{ReleaseRedirects, resolve_reference};
+pub use redirect::resolve_reference;
 pub use request::{Request, Timeouts, UpstreamResponse};
 pub use routes::Routes;
 pub use transport::HttpTransport;
 pub use uplink_checks::UplinkChecks;
 
-use crate::cluster::site::Site;
-use crate::config::{self, Repo};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::rules::access::AccessRules;
 use connections::parent::describe_parent_proxy;
 use connections::parent_limit::ParentLimit;
 use connections::pool::ConnectionPool;
 use connections::resolve::HostResolver;
 use connections::tls::TlsClient;
 use host_health::repository_pauses::RepositoryPauses;
+use imirror_base::config::{self, Repo};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_cluster::site::Site;
+use imirror_content::rules::access::AccessRules;
 use limits::queue::{HostQueue, HostQueues};
 use uplink_checks::recovery::probe_down_hosts;
 

@@ -5,11 +5,11 @@ use http::header::{LAST_MODIFIED, LOCATION};
 use http::{HeaderMap, Response};
 pub use imirror_common::redirect::resolve_reference;
 pub(super) use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, parse_location, safe_redirect_target};
+use imirror_content::{KeyHash, Url};
 use percent_encoding::percent_decode_str;
 use quick_cache::sync::Cache;
 
 use super::request::UpstreamResponse;
-use crate::content::{KeyHash, Url};
 
 const RELEASE_REDIRECTS_MAX: usize = 1024;
 

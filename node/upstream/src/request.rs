@@ -7,6 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::config::ParentProxy;
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::family::ExpectedChecksum;
+use imirror_content::rules::access::{Admitted, InternalReach, Route};
 use parking_lot::Mutex;
 
 use super::body::{BodySource, UpstreamBody};
@@ -16,11 +21,6 @@ use super::connections::tls::PrivateTls;
 use super::expectation::ResponseValidator;
 use super::http_versions::exchange::{self, RequestBody};
 use super::limits::requester::Requester;
-use crate::config::ParentProxy;
-use crate::content::Url;
-use crate::family::ExpectedChecksum;
-use crate::fault::Fault;
-use crate::rules::access::{Admitted, InternalReach, Route};
 
 /// The timeouts of an upstream request.
 #[derive(Debug, Clone, Copy)]

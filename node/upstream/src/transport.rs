@@ -8,6 +8,15 @@ use std::time::Duration;
 use futures_util::future::{Either, FutureExt, ready};
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, StatusCode, Uri};
+use imirror_base::config::ParentProxy;
+use imirror_base::fault::{Cause, Fault, RetryPolicy};
+use imirror_base::os::rate::RateLimiter;
+use imirror_cluster::site::{DeclinedDetour, DetourPurpose};
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::rules::access::{
+    Admitted, InternalReach, Route, check_not_forwarding_private_file, is_private_address,
+};
 use imirror_protocol::download::timeouts::NEW_CONNECTION;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -32,13 +41,6 @@ use super::request::{OutgoingRequest, Request, Sender, Timeouts, UpstreamRespons
 use super::routes::Routes;
 use super::routes::withholding::withhold_other_content;
 use super::{blocked, strip_hop_by_hop};
-use crate::cluster::site::{DeclinedDetour, DetourPurpose};
-use crate::config::ParentProxy;
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url};
-use crate::fault::{Cause, Fault, RetryPolicy};
-use crate::os::rate::RateLimiter;
-use crate::rules::access::{Admitted, InternalReach, Route, check_not_forwarding_private_file, is_private_address};
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const BYTES_PER_READ_MAX: usize = 1024 * 1024;

@@ -8,6 +8,10 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use http::{Method, Response, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_cluster::declarations::DECLARATION_PERIOD_MAX;
+use imirror_telemetry::history::ChartTimeSpan;
+use imirror_telemetry::status::{Audience, FileListing, Health, SiteMembers, Status, WhyCommandResult};
 
 use super::backend::{NodeQueries, OperatorCommands};
 use super::binary;
@@ -17,10 +21,6 @@ use super::queries::{form_parameter, parse_client_query, parse_file_list_query, 
 use super::response::{html_response, json_or_error_response, json_response, text_response};
 use super::viewer::{Viewer, Visibility};
 use super::web_ui::{self, ActivityFilter, AutoUpdatingPage, SiteSnapshot};
-use crate::cluster::declarations::DECLARATION_PERIOD_MAX;
-use crate::fault::Fault;
-use crate::telemetry::history::ChartTimeSpan;
-use crate::telemetry::status::{Audience, FileListing, Health, SiteMembers, Status, WhyCommandResult};
 
 /// Who sent a request for a page or an API endpoint.
 #[derive(Clone, Copy)]
@@ -62,7 +62,7 @@ pub async fn serve_page_or_api(
 }
 
 /// Serves a request that has passed [`EndpointTarget::authorise`].
-pub(crate) async fn serve_authorised_request(
+pub async fn serve_authorised_request(
     backend: &dyn NodeQueries,
     method: &Method,
     target: EndpointTarget<'_>,
@@ -248,7 +248,7 @@ async fn list_files(backend: &dyn NodeQueries, query: &str, audience: Audience) 
 
 /// Subscribes a browser to the web UI's live updates. Returns the HTTP response and, unless the request is rejected,
 /// the stream of server-sent events that forms its body. The stream ends when the viewer's key expires.
-pub(crate) fn subscribe_to_events(
+pub fn subscribe_to_events(
     backend: &dyn NodeQueries,
     viewer: &Viewer,
 ) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
@@ -308,7 +308,7 @@ mod tests {
     use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
 
     use super::*;
-    use crate::web::fixtures::FakeNode;
+    use crate::fixtures::FakeNode;
 
     async fn send_request(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
@@ -416,7 +416,7 @@ mod tests {
     async fn live_updates_end_when_the_key_expires() {
         let node = FakeNode::default();
         let secret = &node.site_keys().web_ui;
-        let mut keys = crate::web::viewer::PresentedKeys::default();
+        let mut keys = crate::viewer::PresentedKeys::default();
         keys.take_from_query(&secret.link("lab1", node.now()));
         let viewer = Viewer::identify(false, keys, secret, node.now());
         let started = tokio::time::Instant::now();

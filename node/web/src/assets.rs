@@ -17,7 +17,7 @@ const WEB_UI_ASSETS: [(&str, &str, &str); 3] = [
 ];
 
 /// Serves the asset `name`, with 304 if the client's `ETag` matches. Returns `None` if there is no such asset.
-pub(crate) fn serve_web_ui_asset(name: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
+pub fn serve_web_ui_asset(name: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
     let (_, content_type, content) = WEB_UI_ASSETS.into_iter().find(|(asset_name, ..)| *asset_name == name)?;
     let tag = format!("\"{}\"", blake3::hash(content.as_bytes()).to_hex().get(..16)?);
     let client_etags = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());

@@ -6,18 +6,18 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-
-use super::events::EventBroadcaster;
-use super::viewer::Visibility;
-use crate::cluster::site_keys::SiteSigningKeys;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
-use crate::telemetry::status::{
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::site_keys::SiteSigningKeys;
+use imirror_telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
+use imirror_telemetry::status::{
     Audience, CacheVerificationProgress, ClientActivity, DeclarationResult, DrainProgress, FileListQuery, FileListing,
     Health, ImportProgress, LoggedRequest, PrefetchPackageStatus, PurgeSummary, RemovedClient, RemovedNode, Status,
     UplinkCheck, UrlLookupResult, WhyCommandResult,
 };
+
+use super::events::EventBroadcaster;
+use super::viewer::Visibility;
 
 /// Reads the state of the node and its site.
 pub trait NodeQueries: Send + Sync {

@@ -12,15 +12,15 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_base::os::mapping::FileMapping;
+use imirror_base::os::tasks;
 use imirror_common::hashing::sha256_hex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OnceCell, oneshot};
 
 use super::endpoint::Endpoint;
 use super::response::text_response;
-use crate::fault::Fault;
-use crate::os::mapping::FileMapping;
-use crate::os::tasks;
 use compressed::CompressedBinaries;
 use other_machines::BinaryDirectory;
 pub use other_machines::binary_paths_by_architecture;
@@ -65,7 +65,7 @@ impl BinaryInfo {
 
     /// Returns one line for each binary, with its SHA-256 and its target. The setup and install scripts verify their
     /// download against these lines. The last line has no newline.
-    pub fn checksum_lines(&self) -> String {
+    pub(crate) fn checksum_lines(&self) -> String {
         self.all().map(|binary| format!("{} {}", binary.sha256, binary.machine)).collect::<Vec<_>>().join("\n")
     }
 
@@ -88,7 +88,7 @@ pub fn install_script_url(node: &str) -> String {
 
 /// Serves the binary or the install script called `file_name`. `node` is the `HOST:PORT` by which the client reached
 /// this node.
-pub(crate) async fn serve_binary_or_install_script(file_name: &str, node: &str) -> Response<Bytes> {
+pub async fn serve_binary_or_install_script(file_name: &str, node: &str) -> Response<Bytes> {
     let response = match file_name {
         INSTALL_SCRIPT_NAME => describe_served_binaries().await.map(|binaries| {
             text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", install_script(&binaries, node))

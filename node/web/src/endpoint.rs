@@ -124,7 +124,7 @@ enum HostNames {
 
 /// The way in which a request has reached the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub enum Caller {
     /// A permitted client on the network.
     Network,
     /// Any user of this machine, on the public Unix socket.
@@ -135,7 +135,7 @@ pub(crate) enum Caller {
 
 /// The reason why a request for one of the node's own paths is not served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub enum Refusal {
     NotFound,
     /// The endpoint supports only these methods.
     MethodNotAllowed(&'static str),
@@ -143,12 +143,12 @@ pub(crate) enum Refusal {
 
 /// A request target that names an endpoint.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct EndpointTarget<'a> {
-    pub(crate) endpoint: Endpoint,
+pub struct EndpointTarget<'a> {
+    pub endpoint: Endpoint,
     /// The whole path, without the query string.
-    pub(crate) path: &'a str,
+    pub path: &'a str,
     /// The query string without its `?`.
-    pub(crate) query: Option<&'a str>,
+    pub query: Option<&'a str>,
 }
 
 impl Endpoint {
@@ -163,7 +163,7 @@ impl Endpoint {
     }
 
     /// Returns whether the endpoint is also served if the `Host` header does not name this node.
-    pub(crate) fn is_served_under_any_host_name(self) -> bool {
+    pub fn is_served_under_any_host_name(self) -> bool {
         self.rule().hosts == HostNames::Any
     }
 
@@ -178,14 +178,14 @@ impl Endpoint {
 
 impl<'a> EndpointTarget<'a> {
     /// Parses a path with an optional query string. Returns `None` if the node has no such endpoint.
-    pub(crate) fn parse(target: &'a str) -> Option<Self> {
+    pub fn parse(target: &'a str) -> Option<Self> {
         let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
         let endpoint = Endpoint::ALL.iter().copied().find(|endpoint| endpoint.matches(path))?;
         Some(Self { endpoint, path, query })
     }
 
     /// Returns this target if `caller` may request it with `method`.
-    pub(crate) fn authorise(self, method: &Method, caller: Caller) -> Result<Self, Refusal> {
+    pub fn authorise(self, method: &Method, caller: Caller) -> Result<Self, Refusal> {
         let AccessRule { methods, callers, .. } = self.endpoint.rule();
         let is_permitted = match callers {
             Callers::Anyone => true,
@@ -204,7 +204,7 @@ impl<'a> EndpointTarget<'a> {
     }
 
     /// Returns whether the target reveals what the site does, so that its response depends on the viewer.
-    pub(crate) fn is_for_monitoring(&self) -> bool {
+    pub fn is_for_monitoring(&self) -> bool {
         use Endpoint::*;
         match self.endpoint {
             Status => self.query != Some(MEMBERS_QUERY),
@@ -227,13 +227,13 @@ impl<'a> EndpointTarget<'a> {
     }
 
     /// Returns the part of the path that follows the directory of an endpoint such as `/-/assets/`.
-    pub(crate) fn subpath(&self) -> &'a str {
+    pub fn subpath(&self) -> &'a str {
         self.path.strip_prefix(self.endpoint.path()).unwrap_or_default()
     }
 }
 
 impl Refusal {
-    pub(crate) fn into_response(self) -> Response<Bytes> {
+    pub fn into_response(self) -> Response<Bytes> {
         match self {
             Self::NotFound => {
                 text_response(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n")

@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::site_keys::SiteSigningKeys;
+use imirror_content::rules::outcome::Outcome;
+use imirror_telemetry::history::{ChartTimeSpan, TrafficHistory, TrafficRateSeries, TrafficTotals};
+use imirror_telemetry::status::*;
 
 use super::backend::{NodeQueries, OperatorCommands};
 use super::events::EventBroadcaster;
 use super::viewer::Visibility;
-use crate::cluster::site_keys::SiteSigningKeys;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::rules::outcome::Outcome;
-use crate::telemetry::history::{ChartTimeSpan, TrafficHistory, TrafficRateSeries, TrafficTotals};
-use crate::telemetry::status::*;
 
 /// A fake node that counts the requests that would change its state.
 #[derive(Default)]
-pub(crate) struct FakeNode {
+pub struct FakeNode {
     pub(super) health: Health,
     pub(super) changes: AtomicU64,
     pub(super) history: TrafficHistory,

@@ -1,10 +1,9 @@
 //! Reads and writes the query strings of the web UI and the API.
 
 use clap::ValueEnum;
+use imirror_base::fault::Fault;
+use imirror_telemetry::status::{ClientQuery, ClientSortOrder, FileListQuery, FileSortOrder};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-
-use crate::fault::Fault;
-use crate::telemetry::status::{ClientQuery, ClientSortOrder, FileListQuery, FileSortOrder};
 
 /// The characters to percent-encode in the query string of a request to the node's API: all except letters, digits and
 /// `-._/:`.
@@ -15,7 +14,7 @@ pub fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, QUERY_ENCODE_SET).to_string()
 }
 
-pub(crate) fn percent_decode(text: &str) -> String {
+pub fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use imirror_base::config::is_private_address;
 
 use super::response::text_response;
-use crate::config::is_private_address;
 
 /// A node behind a parent proxy may have no working name server, and clients wait two seconds for the response.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -19,14 +19,14 @@ const PRIVATE_LOOKUP_TIMEOUT_BEHIND_PROXY: Duration = Duration::from_millis(100)
 
 /// The two ends of a client's connection.
 #[derive(Clone, Copy)]
-pub(crate) struct ConnectionEnds {
-    pub(crate) client: IpAddr,
-    pub(crate) node: Option<IpAddr>,
+pub struct ConnectionEnds {
+    pub client: IpAddr,
+    pub node: Option<IpAddr>,
 }
 
 /// Responds with 200 if `lookup` yields every address in the comma-separated `query`, and otherwise with 409. The query
 /// `private` stands for any private address. A client with only public addresses sends it before it compares those.
-pub(crate) async fn compare_addresses(
+pub async fn compare_addresses(
     query: Option<&str>,
     lookup: impl Future<Output = Vec<IpAddr>>,
     ends: ConnectionEnds,

@@ -5,8 +5,7 @@ use http::header::{
     ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderValue, Response, StatusCode};
-
-use crate::fault::Fault;
+use imirror_base::fault::Fault;
 
 pub(crate) fn html_response(body: String) -> Response<Bytes> {
     text_response(StatusCode::OK, "text/html; charset=utf-8", body)
@@ -19,7 +18,7 @@ pub(crate) fn json_or_error_response<T: serde::Serialize>(result: Result<T, Faul
     }
 }
 
-pub(crate) fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
+pub fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
     match serde_json::to_string(value) {
         Ok(body) => text_response(StatusCode::OK, "application/json", body),
         Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),
@@ -27,7 +26,7 @@ pub(crate) fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
 }
 
 /// Builds a response with security headers. A page can load resources only from this node and cannot be framed.
-pub(crate) fn text_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
+pub fn text_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -42,7 +41,7 @@ pub(crate) fn text_response(status: StatusCode, content_type: &'static str, body
 }
 
 /// Builds a 405 response that lists the allowed methods.
-pub(crate) fn method_not_allowed(methods: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
+pub fn method_not_allowed(methods: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", body);
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
     response

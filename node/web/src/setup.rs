@@ -5,12 +5,12 @@ use http::{Response, StatusCode};
 pub use imirror_client::scripts::setup_script as script;
 use imirror_common::hashing::sha256_hex;
 use imirror_common::site_key::SiteKey;
+use imirror_content::family::PackageManagerInfo;
+use imirror_telemetry::text::quote_for_shell;
 
 use super::binary::{self, BinaryInfo};
 use super::endpoint::Endpoint;
 use super::response::text_response;
-use crate::family::PackageManagerInfo;
-use crate::telemetry::text::quote_for_shell;
 
 /// Returns instructions for configuring a package manager manually to use the node as its proxy. They end by
 /// recommending the setup command, which also caches HTTPS repositories and falls back to upstream.
@@ -58,21 +58,21 @@ pub fn script_with_variable(name: &str, value: &str) -> String {
 }
 
 /// The site's node addresses and public key, which `/-/setup` inserts as shell variables at the start of the script.
-pub(crate) struct SetupScriptVariables {
+pub struct SetupScriptVariables {
     /// The `HOST:PORT` of each node that the client should try first, in order.
-    pub(crate) nodes: Vec<String>,
+    pub nodes: Vec<String>,
     /// The `HOST:PORT` by which the client reached this node.
-    pub(crate) source: String,
+    pub source: String,
     /// The ports that the script tries if no node responds at `source`.
-    pub(crate) other_ports: Vec<u16>,
+    pub other_ports: Vec<u16>,
     /// The site's public key.
-    pub(crate) key: String,
+    pub key: String,
 }
 
 /// Serves the client setup script, with the variables of `site` if there are any. If the node cannot read its own
 /// binary, the script contains no checksums for it, and configures the package managers without installing `imirror` on
 /// the client.
-pub(crate) async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Response<Bytes> {
+pub async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Response<Bytes> {
     let mut header = String::new();
     if let Some(SetupScriptVariables { nodes, source, other_ports, key }) = site {
         let nodes = nodes.join(" ");
@@ -93,7 +93,7 @@ pub(crate) async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Re
 
 /// Returns a shell script that prints the error `message` and exits with status 1. The scripts on clients recognise
 /// such a script by its first line, `# Refused: ...`.
-pub(crate) fn error_script(message: &str) -> String {
+pub fn error_script(message: &str) -> String {
     let line = message.trim_end().replace('\n', " ");
     format!("# Refused: {line}\ncat >&2 <<'END'\n{}\nEND\nexit 1\n", message.trim_end())
 }

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use http::header::{COOKIE, SET_COOKIE};
 use http::{HeaderMap, HeaderValue};
-
-use crate::cluster::web_ui_keys::WebUiSecret;
-use crate::os::clock::Timestamp;
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::web_ui_keys::WebUiSecret;
 
 const COOKIE_PREFIX: &str = "imirror_key=";
 const PARAMETER_PREFIX: &str = "key=";
@@ -25,11 +24,11 @@ pub enum Visibility {
 
 /// The keys that a request presents.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PresentedKeys(Vec<String>);
+pub struct PresentedKeys(Vec<String>);
 
 /// The reader of a page.
-pub(crate) struct Viewer {
-    pub(crate) visibility: Visibility,
+pub struct Viewer {
+    pub visibility: Visibility,
     /// The key on which the visibility depends, with its remaining lifetime.
     key: Option<(String, Duration)>,
 }
@@ -37,7 +36,7 @@ pub(crate) struct Viewer {
 impl PresentedKeys {
     /// Removes the web UI's cookie from `headers`, and returns its values. A browser also sends that cookie with requests
     /// for upstream's content under `/-/`, and upstream must never receive it.
-    pub(crate) fn take_from_cookies(headers: &mut HeaderMap) -> Option<Self> {
+    pub fn take_from_cookies(headers: &mut HeaderMap) -> Option<Self> {
         fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
             let values = headers.get_all(COOKIE).into_iter();
             values.flat_map(|value| value.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
@@ -57,7 +56,7 @@ impl PresentedKeys {
     }
 
     /// Adds the keys in the query string of `target`, and returns `target` without them.
-    pub(crate) fn take_from_query(&mut self, target: &str) -> String {
+    pub fn take_from_query(&mut self, target: &str) -> String {
         let Some((path, query)) = target.split_once('?') else { return target.to_owned() };
         let mut others = Vec::new();
         for parameter in query.split('&') {
@@ -72,7 +71,7 @@ impl PresentedKeys {
 
 impl Viewer {
     /// `is_listed` is whether the client's address is in `[clients] web_ui`.
-    pub(crate) fn identify(is_listed: bool, keys: PresentedKeys, secret: &WebUiSecret, now: Timestamp) -> Self {
+    pub fn identify(is_listed: bool, keys: PresentedKeys, secret: &WebUiSecret, now: Timestamp) -> Self {
         let valid = keys.0.into_iter().filter_map(|key| secret.remaining_lifetime(&key, now).map(|left| (key, left)));
         let key = valid.max_by_key(|(_, left)| *left).filter(|_| !is_listed);
         Self { visibility: if is_listed || key.is_some() { Visibility::Details } else { Visibility::Totals }, key }
@@ -84,7 +83,7 @@ impl Viewer {
     }
 
     /// Makes the browser present the viewer's key on the other pages too.
-    pub(crate) fn set_cookie(&self, response_headers: &mut HeaderMap) {
+    pub fn set_cookie(&self, response_headers: &mut HeaderMap) {
         let Some((key, left)) = &self.key else { return };
         let cookie = format!("{COOKIE_PREFIX}{key}; Path=/-/; Max-Age={}; HttpOnly; SameSite=Lax", left.as_secs());
         response_headers.extend(HeaderValue::try_from(cookie).ok().map(|cookie| (SET_COOKIE, cookie)));

@@ -4,8 +4,8 @@
 //! node's own queues is never silence.
 //!
 //! The scheduler applies the timeouts that start a second request. The timeouts that fail a transfer belong to its
-//! connection. For a peer, the node applies them in `cluster/source.rs` and `cluster/liveness.rs`, and extends them if the
-//! peer is far away; `server/peer.rs` sends the keep-alive messages. A mirror's connection fails when apt's or dnf's
+//! connection. For a peer, the node applies them in `cluster/src/source.rs` and `cluster/src/liveness.rs`, and extends them if the
+//! peer is far away; `server/src/peer.rs` sends the keep-alive messages. A mirror's connection fails when apt's or dnf's
 //! would.
 
 use core::time::Duration;

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use imirror::rules::access::Route;
+use imirror_content::rules::access::Route;
 use imirror_tests::http::{Connection, connect_from, request_on_connection};
 use imirror_tests::metadata::{fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::{Node, reserve_loopback_port};

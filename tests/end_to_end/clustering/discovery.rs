@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use imirror::cluster::discovery::{DiscoveredAddress, Discovery, DiscoveryMethod, DiscoveryOptions, MdnsAnnouncement};
+use imirror_cluster::discovery::{DiscoveredAddress, Discovery, DiscoveryMethod, DiscoveryOptions, MdnsAnnouncement};
 use imirror_protocol::NodeId;
 use imirror_protocol::token::Token;
 use imirror_tests::lan_site;

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use imirror::squid::icp;
+use imirror_daemon::squid::icp;
 use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;

@@ -6,13 +6,13 @@ use std::mem::MaybeUninit;
 
 use http::Version;
 use httparse::Status;
-use imirror::content::Url;
-use imirror::proxy::RequestLineRef;
-use imirror::proxy::hook_target::HookTarget;
-use imirror::server::fuzzing::FastPathRequest;
+use imirror_content::Url;
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;
 use imirror_fuzz::{assert_hyper_ends_request_at, parse_with_hyper, piece_size};
+use imirror_proxy::RequestLineRef;
+use imirror_proxy::hook_target::HookTarget;
+use imirror_server::fuzzing::FastPathRequest;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {

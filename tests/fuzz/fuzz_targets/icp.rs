@@ -1,9 +1,9 @@
 //! Checks the parser for ICP queries, and the classification of the URLs in them.
 #![cfg_attr(fuzzing, no_main)]
 
-use imirror::content::Url;
-use imirror::family::classify_url;
-use imirror::squid::icp::{DropReason, IcpResponse, encode_query, encode_response, parse_query};
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_daemon::squid::icp::{DropReason, IcpResponse, encode_query, encode_response, parse_query};
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;
 use libfuzzer_sys::fuzz_target;

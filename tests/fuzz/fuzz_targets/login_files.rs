@@ -2,10 +2,10 @@
 #![cfg_attr(fuzzing, no_main)]
 
 use imirror::cli::convert_to_url_file;
-use imirror::content::Url;
-use imirror::logins::{BaseUrl, parse_url_file};
+use imirror_content::Url;
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;
+use imirror_proxy::logins::{BaseUrl, parse_url_file};
 use libfuzzer_sys::fuzz_target;
 
 /// The password and the token in the seeds.

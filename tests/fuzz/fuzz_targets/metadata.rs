@@ -4,13 +4,13 @@
 
 use std::io::{BufRead, BufReader, Read};
 
-use imirror::content::{Algorithm, Url};
-use imirror::family::relation::{parse_dependencies, parse_provides};
-use imirror::family::{Family, MetadataFormat, Package};
-use imirror::repository::metalink::{MIRRORS_PER_LIST_MAX, parse_mirror_list};
-use imirror::repository::root::{TopLevelMetadataKind, parse_top_level_metadata};
 use imirror_common::hashing::DigestHasher;
 use imirror_common::registry::manifest_media_type;
+use imirror_content::family::relation::{parse_dependencies, parse_provides};
+use imirror_content::family::{Family, MetadataFormat, Package};
+use imirror_content::repository::metalink::{MIRRORS_PER_LIST_MAX, parse_mirror_list};
+use imirror_content::repository::root::{TopLevelMetadataKind, parse_top_level_metadata};
+use imirror_content::{Algorithm, Url};
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;
 use imirror_fuzz::{SplitReader, piece_size, tar_archive};

@@ -4,7 +4,7 @@
 use std::io::{BufReader, Read};
 
 use hyper::body::Bytes;
-use imirror::server::fuzzing::{PatchList, PatchedReader};
+use imirror_content::family::pdiff::{PatchList, PatchedReader};
 use imirror_fuzz::SplitReader;
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;

@@ -3,10 +3,10 @@
 #![cfg_attr(fuzzing, no_main)]
 
 use httparse::{EMPTY_HEADER, Header, Status};
-use imirror::server::fuzzing::{MessageBoundaryTracker, RawMessageHeaders};
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;
 use imirror_fuzz::{assert_hyper_ends_request_at, parse_with_hyper, piece_size};
+use imirror_server::fuzzing::{MessageBoundaryTracker, RawMessageHeaders};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {

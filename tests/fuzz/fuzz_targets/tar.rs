@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, BufReader, Read};
 
-use imirror::server::fuzzing::for_each_tar_file;
+use imirror_content::family::tar::for_each_file;
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;
 use imirror_fuzz::{SplitReader, TAR_BLOCK_BYTES, set_tar_checksum, tar_archive};
@@ -29,7 +29,7 @@ fuzz_target!(|input: &[u8]| {
 fn read_files(archive: impl BufRead, bytes_per_file: u64) -> (Vec<String>, Vec<Vec<u8>>, bool) {
     let mut paths = Vec::new();
     let mut contents = Vec::new();
-    let result = for_each_tar_file(archive, |path, file| {
+    let result = for_each_file(archive, |path, file| {
         let mut content = Vec::new();
         file.take(bytes_per_file).read_to_end(&mut content)?;
         paths.push(path.to_owned());

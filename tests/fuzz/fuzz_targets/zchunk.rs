@@ -3,7 +3,7 @@
 
 use std::io::Read;
 
-use imirror::server::fuzzing::ZchunkReader;
+use imirror_content::repository::zchunk::ZchunkReader;
 use imirror_fuzz::SplitReader;
 #[cfg(not(fuzzing))]
 use imirror_fuzz::main;

@@ -101,7 +101,7 @@ fn format_commented_out_keys(keys: &[Key]) -> String {
 }
 
 /// Looks up a key by its full name. Keys of the form `repos.NAME.KEY` are accepted for any `NAME`.
-pub fn find_key(name: &str) -> Option<Key> {
+pub(crate) fn find_key(name: &str) -> Option<Key> {
     match split_key_in_group(name) {
         Some((group, _, key)) => group.keys.iter().find(|k| k.name == key).copied(),
         None => all_keys().find(|k| k.name == name).copied(),
@@ -109,13 +109,13 @@ pub fn find_key(name: &str) -> Option<Key> {
 }
 
 /// Returns whether `name` is a built-in configuration section such as `clients`, as opposed to a `repos.NAME` section.
-pub fn is_section(name: &str) -> bool {
+pub(crate) fn is_section(name: &str) -> bool {
     all_keys().any(|k| k.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
 }
 
 /// Returns the full names of the keys in a section, which can also be `repos.NAME`. The list is empty if `name` is not
 /// a section.
-pub fn keys_in_section(name: &str) -> Vec<String> {
+pub(crate) fn keys_in_section(name: &str) -> Vec<String> {
     let section = match split_group(name) {
         Some((group, rest)) => (!rest.contains('.')).then(|| (group, name.to_owned())),
         None => find_group(name).map(|group| (group, format!("{name}.NAME"))),
@@ -146,7 +146,7 @@ pub fn environment_variable_name(name: &str) -> String {
 
 /// Suggests a replacement for an unknown key: a key of the same name in another section, or else the key or section
 /// with the most similar spelling.
-pub fn suggest_key(name: &str) -> Option<String> {
+pub(crate) fn suggest_key(name: &str) -> Option<String> {
     if let Some((group, section, key)) = split_key_in_group(name) {
         return closest_spelling(key, group.keys.iter().map(|k| k.name)).map(|key| format!("{section}.{key}"));
     }

@@ -1,4 +1,4 @@
-//! The `[logins.NAME]` sections. They contain only paths, and `crate::logins` reads those files.
+//! The `[logins.NAME]` sections. They contain only paths, and `imirror_proxy::logins` reads those files.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

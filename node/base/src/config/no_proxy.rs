@@ -12,7 +12,7 @@ pub const KEY: &str = "upstream.no_proxy";
 /// The variables in order of precedence.
 pub(super) const VARIABLES: [&str; 2] = ["no_proxy", "NO_PROXY"];
 
-pub const EXPECTED_ENTRY: &str =
+pub(crate) const EXPECTED_ENTRY: &str =
     "a domain, address or network without a scheme or port, such as \"example.org\" or \"10.0.0.0/8\"";
 
 /// `clients.allow` has this keyword, but here it would be a host name.

@@ -43,7 +43,7 @@ impl SettingOrigin {
 
 /// A raw configuration value that has not been validated yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RawValue {
+pub(crate) enum RawValue {
     Text(String),
     Number(i64),
     Flag(bool),
@@ -63,7 +63,7 @@ impl RawValue {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Setting {
+pub(crate) struct Setting {
     pub value: RawValue,
     pub origin: SettingOrigin,
 }
@@ -77,7 +77,7 @@ pub struct ConfigProblem {
 
 /// All raw settings by full key name, and the problems that were found while reading them.
 #[derive(Debug, Clone, Default)]
-pub struct RawSettings {
+pub(crate) struct RawSettings {
     pub settings: BTreeMap<String, Setting>,
     /// The location of each `repos.NAME` or `logins.NAME` section in the files, including empty sections.
     pub named_sections: BTreeMap<String, SettingOrigin>,
@@ -91,7 +91,7 @@ pub struct RawSettings {
 impl RawSettings {
     /// Returns the default settings, except those that depend on the machine, such as the node name and the
     /// directories.
-    pub fn defaults() -> Self {
+    pub(crate) fn defaults() -> Self {
         let mut raw = Self::default();
         for key in keys::all_keys().filter(|key| !key.default.is_empty()) {
             match parse_flag_or_variable_value(key.kind(), key.default) {
@@ -113,7 +113,7 @@ impl RawSettings {
         from_keys.chain(from_sections).map(str::to_owned).collect()
     }
 
-    pub fn set(&mut self, key: &str, value: RawValue, origin: SettingOrigin) {
+    pub(crate) fn set(&mut self, key: &str, value: RawValue, origin: SettingOrigin) {
         let value = if key == no_proxy::KEY {
             RawValue::Texts(value.texts().iter().flat_map(|text| no_proxy::split_entries(text)).collect())
         } else {
@@ -127,7 +127,7 @@ impl RawSettings {
     }
 
     /// Adds the settings from the TOML document `text`. `path` is used only to record their origin.
-    pub fn read_toml(&mut self, path: &Path, text: &str) {
+    pub(crate) fn read_toml(&mut self, path: &Path, text: &str) {
         let path: Arc<Path> = path.into();
         let mut file = TomlReader { path, text, settings: self };
         match DeTable::parse(text) {
@@ -151,7 +151,7 @@ impl RawSettings {
 
     /// Adds the settings from `IMIRROR_*` environment variables. An unknown variable causes only a warning, because
     /// another program may have set it. For example, Kubernetes derives `IMIRROR_PORT` from the name of a service.
-    pub fn read_environment_variables(&mut self, variables: &BTreeMap<String, String>) {
+    pub(crate) fn read_environment_variables(&mut self, variables: &BTreeMap<String, String>) {
         const VARIABLES_WITHOUT_CONFIG_KEY: [&str; 5] =
             ["IMIRROR_BIN", "IMIRROR_COMMIT", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
         let valid_keys: BTreeMap<String, &Key> =
@@ -178,7 +178,7 @@ impl RawSettings {
 
     /// Adds one setting from an environment variable or a command-line flag. The value can be TOML or plain text, with
     /// commas between list items.
-    pub fn read_flag_or_variable(&mut self, name: &str, text: &str, origin: SettingOrigin) {
+    pub(crate) fn read_flag_or_variable(&mut self, name: &str, text: &str, origin: SettingOrigin) {
         let Some(key) = keys::find_key(name) else {
             let message = match &keys::keys_in_section(name)[..] {
                 [] => unknown_key_message(name),

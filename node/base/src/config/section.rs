@@ -11,7 +11,7 @@ use super::{ClientNetwork, units};
 
 /// The TOML type of a key's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ValueKind {
+pub(crate) enum ValueKind {
     Text,
     Number,
     Flag,
@@ -44,12 +44,12 @@ pub struct Key {
 impl Key {
     /// Returns the value that the example configuration file shows for this key: the default, or an example value if
     /// the key has no default.
-    pub fn default_or_example(&self) -> &'static str {
+    pub(crate) fn default_or_example(&self) -> &'static str {
         if self.default.is_empty() { self.example } else { self.default }
     }
 
     /// Infers the TOML type of this configuration key from its default or example value.
-    pub fn kind(&self) -> ValueKind {
+    pub(crate) fn kind(&self) -> ValueKind {
         match self.default_or_example().as_bytes() {
             [b'"', ..] => ValueKind::Text,
             [b'[', b'0'..=b'9', ..] => ValueKind::Numbers,

@@ -36,7 +36,7 @@ const SIZE_UNITS: [(&str, u64); 14] = [
 const SIZE_WITHOUT_UNIT_MIN: f64 = 1000.0;
 
 /// Parses a size such as `50GiB`, `1.5 TB`, `50gb`, `1000000` or `0` into bytes. Letter case is ignored.
-pub fn parse_size(text: &str) -> Option<u64> {
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let number = &text[..end];
@@ -55,7 +55,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
 }
 
 /// Formats a size in the largest binary unit that represents it exactly.
-pub fn format_size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     let (unit, factor) = SIZE_UNITS.into_iter().find(|(_, factor)| bytes.is_multiple_of(*factor)).unwrap_or(("B", 1));
     match bytes {
         0 => "0".into(),
@@ -64,7 +64,7 @@ pub fn format_size(bytes: u64) -> String {
 }
 
 /// Parses a non-zero size, or a percentage of the file system such as `80%`.
-pub fn parse_cache_size(text: &str) -> Option<CacheSize> {
+pub(crate) fn parse_cache_size(text: &str) -> Option<CacheSize> {
     match text.trim().strip_suffix('%') {
         Some(percent) => match percent.trim().parse() {
             Ok(percent @ 1..=100) => Some(CacheSize::Percent(percent)),
@@ -75,19 +75,19 @@ pub fn parse_cache_size(text: &str) -> Option<CacheSize> {
 }
 
 /// Parses a directory path. A leading `~` is rejected, because it would not be expanded as it is in a shell.
-pub fn parse_dir(text: &str) -> Option<PathBuf> {
+pub(crate) fn parse_dir(text: &str) -> Option<PathBuf> {
     (!text.trim().is_empty() && !text.starts_with('~')).then(|| text.into())
 }
 
 /// Parses a file path, which must be absolute.
-pub fn parse_absolute_path(text: &str) -> Option<PathBuf> {
+pub(crate) fn parse_absolute_path(text: &str) -> Option<PathBuf> {
     Some(PathBuf::from(text)).filter(|path| path.is_absolute())
 }
 
 /// Parses a rate such as `2MiB/s`, `100Mbit/s` or `100Mbps` into bytes per second.
 /// `0` means unlimited and gives `Some(None)`.
 #[allow(clippy::option_option)] // As in all of these parsers, the outer `Option` reports validity.
-pub fn parse_rate(text: &str) -> Option<Option<u64>> {
+pub(crate) fn parse_rate(text: &str) -> Option<Option<u64>> {
     let text = text.trim();
     let amount = text.strip_suffix("/s").unwrap_or(text);
     let lower_case = amount.to_ascii_lowercase();
@@ -119,12 +119,12 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 }
 
 /// Parses a duration that must be greater than zero.
-pub fn parse_nonzero_duration(text: &str) -> Option<Duration> {
+pub(crate) fn parse_nonzero_duration(text: &str) -> Option<Duration> {
     parse_duration(text).filter(|duration| !duration.is_zero())
 }
 
 /// Parses a freshness setting: `revalidate`, `immutable` or a duration.
-pub fn parse_freshness_window(text: &str) -> Option<FreshnessWindow> {
+pub(crate) fn parse_freshness_window(text: &str) -> Option<FreshnessWindow> {
     match text.trim() {
         "revalidate" => Some(FreshnessWindow::Revalidate),
         "immutable" => Some(FreshnessWindow::Immutable),
@@ -133,12 +133,12 @@ pub fn parse_freshness_window(text: &str) -> Option<FreshnessWindow> {
 }
 
 /// Parses a freshness setting for content that changes, such as repository metadata. The value `immutable` is rejected.
-pub fn parse_metadata_freshness_window(text: &str) -> Option<FreshnessWindow> {
+pub(crate) fn parse_metadata_freshness_window(text: &str) -> Option<FreshnessWindow> {
     parse_freshness_window(text).filter(|window| *window != FreshnessWindow::Immutable)
 }
 
 /// Parses `freshness.other`, which applies to responses that are neither packages nor metadata.
-pub fn parse_non_repository_policy(text: &str) -> Option<NonRepositoryContentPolicy> {
+pub(crate) fn parse_non_repository_policy(text: &str) -> Option<NonRepositoryContentPolicy> {
     match text {
         "pass" => Some(NonRepositoryContentPolicy::Pass),
         "rfc9111" => Some(NonRepositoryContentPolicy::Rfc9111),
@@ -146,7 +146,7 @@ pub fn parse_non_repository_policy(text: &str) -> Option<NonRepositoryContentPol
     }
 }
 
-pub fn parse_access_log_format(text: &str) -> Option<AccessLogFormat> {
+pub(crate) fn parse_access_log_format(text: &str) -> Option<AccessLogFormat> {
     match text {
         "squid" => Some(AccessLogFormat::Squid),
         "combined" => Some(AccessLogFormat::Combined),
@@ -156,7 +156,7 @@ pub fn parse_access_log_format(text: &str) -> Option<AccessLogFormat> {
     }
 }
 
-pub fn parse_through_peers(text: &str) -> Option<ThroughPeers> {
+pub(crate) fn parse_through_peers(text: &str) -> Option<ThroughPeers> {
     match text {
         "nothing" => Some(ThroughPeers::Nothing),
         "repositories" => Some(ThroughPeers::Repositories),
@@ -165,7 +165,7 @@ pub fn parse_through_peers(text: &str) -> Option<ThroughPeers> {
     }
 }
 
-pub fn parse_role(text: &str) -> Option<super::Role> {
+pub(crate) fn parse_role(text: &str) -> Option<super::Role> {
     match text {
         "server" => Some(super::Role::Server),
         "workstation" => Some(super::Role::Workstation),
@@ -174,7 +174,7 @@ pub fn parse_role(text: &str) -> Option<super::Role> {
 }
 
 /// Parses a node name, which can have up to 63 of the characters that are allowed in a host name.
-pub fn parse_node_name(text: &str) -> Option<String> {
+pub(crate) fn parse_node_name(text: &str) -> Option<String> {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let is_valid = (1..=63).contains(&text.len()) && text.bytes().all(is_allowed) && !text.starts_with(['-', '.']);
     is_valid.then(|| text.to_owned())
@@ -182,7 +182,7 @@ pub fn parse_node_name(text: &str) -> Option<String> {
 
 /// Parses the name of a zone, which is any text that fits into the messages between nodes. Surrounding spaces are
 /// removed, because nodes compare zone names exactly.
-pub fn parse_zone_name(text: &str) -> Option<String> {
+pub(crate) fn parse_zone_name(text: &str) -> Option<String> {
     let name = text.trim();
     ((1..=63).contains(&name.len()) && !name.contains(char::is_control)).then(|| name.to_owned())
 }
@@ -196,7 +196,7 @@ pub fn is_repo_name(text: &str) -> bool {
 }
 
 /// Parses a time range such as `01:00-06:00` into its start and end, in minutes since midnight.
-pub fn parse_time_of_day_range(text: &str) -> Option<(u16, u16)> {
+pub(crate) fn parse_time_of_day_range(text: &str) -> Option<(u16, u16)> {
     let minutes = |text: &str| {
         let (hours, minutes) = text.trim().split_once(':')?;
         let hours: u16 = hours.parse().ok()?;
@@ -258,12 +258,12 @@ pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {
 }
 
 /// Parses the `HOST:PORT` of the central proxy, the existing proxy such as Squid to which the node forwards requests.
-pub fn parse_central_proxy_address(text: &str) -> Option<HostPort> {
+pub(crate) fn parse_central_proxy_address(text: &str) -> Option<HostPort> {
     parse_host_and_port(text.trim()).map(|(host, port)| HostPort { host, port })
 }
 
 /// Parses `HOST` or `HOST:PORT`. The port defaults to 3142.
-pub fn parse_public_address(text: &str) -> Option<HostPort> {
+pub(crate) fn parse_public_address(text: &str) -> Option<HostPort> {
     parse_host_and_port(&parse_seed(text)?).map(|(host, port)| HostPort { host, port })
 }
 
@@ -276,7 +276,7 @@ pub fn parse_client_address_forwarding(text: &str) -> Option<ClientAddressForwar
 }
 
 /// Validates an entry of `[site] seeds`, and returns it as `HOST:PORT`. The port is optional, and defaults to 3142.
-pub fn parse_seed(text: &str) -> Option<String> {
+pub(crate) fn parse_seed(text: &str) -> Option<String> {
     let text = text.trim();
     [text.to_owned(), format!("{text}:3142")].into_iter().find(|seed| parse_seed_address(seed).is_some())
 }
@@ -321,7 +321,7 @@ pub fn parse_host_pattern(text: &str) -> Option<String> {
 }
 
 /// Parses an absolute `http` or `https` URL that contains no credentials.
-pub fn parse_http_url(text: &str) -> Option<String> {
+pub(crate) fn parse_http_url(text: &str) -> Option<String> {
     let text = text.trim();
     let uri: http::Uri = text.parse().ok()?;
     let authority = uri.authority().filter(|a| !a.host().is_empty() && !a.as_str().contains('@'));

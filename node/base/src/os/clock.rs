@@ -126,7 +126,7 @@ fn local_time_zone() -> jiff::tz::TimeZone {
 
 #[cfg(debug_assertions)]
 thread_local! {
-    pub(crate) static TIME_ZONE_OF_TEST: std::cell::RefCell<Option<jiff::tz::TimeZone>> = Default::default();
+    pub static TIME_ZONE_OF_TEST: std::cell::RefCell<Option<jiff::tz::TimeZone>> = Default::default();
 }
 
 /// Returns the milliseconds since boot, including time spent suspended, which `Instant` would omit.

@@ -96,7 +96,7 @@ impl FileMapping {
     }
 
     /// Returns the file offset that corresponds to `pointer`, or `None` if it points outside this mapping.
-    pub fn file_offset_of(&self, pointer: *const u8) -> Option<u64> {
+    pub(crate) fn file_offset_of(&self, pointer: *const u8) -> Option<u64> {
         let offset = (pointer as usize).checked_sub(self.base as usize)?;
         (offset < self.as_slice().len()).then_some(offset as u64)
     }

@@ -18,7 +18,7 @@ pub mod rate;
 pub mod routing;
 pub mod sendfile;
 #[cfg(debug_assertions)]
-pub(crate) mod simulation;
+pub mod simulation;
 pub mod tasks;
 pub mod terminal;
 pub mod turns;

@@ -120,12 +120,12 @@ pub fn default_route_source_address() -> Option<IpAddr> {
 }
 
 /// Returns the current addresses of this machine with their prefix lengths, excluding loopback.
-pub fn interface_networks() -> Vec<IpNet> {
+pub(crate) fn interface_networks() -> Vec<IpNet> {
     networks_by_interface().into_values().flatten().collect()
 }
 
 /// Like [`interface_networks`], grouped by the index of the interface.
-pub fn networks_by_interface() -> BTreeMap<u32, Vec<IpNet>> {
+pub(crate) fn networks_by_interface() -> BTreeMap<u32, Vec<IpNet>> {
     let net = |interface: &if_addrs::Interface| match &interface.addr {
         IfAddr::V4(v4) => IpNet::with_netmask(v4.ip.into(), v4.netmask.into()).ok(),
         IfAddr::V6(v6) => IpNet::with_netmask(v6.ip.into(), v6.netmask.into()).ok(),

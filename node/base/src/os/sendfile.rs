@@ -78,7 +78,7 @@ impl SendfileQueue {
     }
 
     /// Removes all file mappings from the queue. Call this when no slice of any of them remains to be sent.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.lock().clear();
     }
 

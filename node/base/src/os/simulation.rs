@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::clock::Timestamp;
 
 /// The time at which every simulation begins.
-pub(crate) const START: Timestamp = Timestamp(1_750_000_000_000);
+pub const START: Timestamp = Timestamp(1_750_000_000_000);
 
 thread_local! {
     static CLOCK: RefCell<Option<Arc<VirtualClock>>> = const { RefCell::new(None) };
@@ -30,7 +30,7 @@ thread_local! {
 }
 
 /// The replacement for DNS, for connections to upstream hosts, and for the socket to peers.
-pub(crate) trait Network: Send + Sync {
+pub trait Network: Send + Sync {
     fn resolve(&self, host: &str) -> Vec<IpAddr>;
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<DuplexStream>>;
     fn bind_udp(&self, address: SocketAddr) -> Arc<dyn AsyncUdpSocket>;
@@ -52,7 +52,7 @@ impl VirtualClock {
 }
 
 /// Runs `test` on the current thread, and then cancels all tasks that it has started.
-pub(crate) fn run<T>(network: Arc<dyn Network>, test: impl Future<Output = T>) -> T {
+pub fn run<T>(network: Arc<dyn Network>, test: impl Future<Output = T>) -> T {
     let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     let started_at = runtime.block_on(async { Instant::now() });
     CLOCK.set(Some(Arc::new(VirtualClock { runtime: runtime.handle().clone(), started_at })));
@@ -68,11 +68,11 @@ pub(crate) fn run<T>(network: Arc<dyn Network>, test: impl Future<Output = T>) -
 }
 
 /// Returns whether the current thread is running a simulation.
-pub(crate) fn is_active() -> bool {
+pub fn is_active() -> bool {
     NETWORK.with_borrow(Option::is_some)
 }
 
-pub(crate) fn network() -> Option<Arc<dyn Network>> {
+pub fn network() -> Option<Arc<dyn Network>> {
     NETWORK.with_borrow(Clone::clone)
 }
 

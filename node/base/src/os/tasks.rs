@@ -1,6 +1,6 @@
 //! Spawns all of the program's tasks. Each task has a name for the log. A panic is logged and ends only its own task.
 //!
-//! The runtime's *serving threads* run the tasks, and must never wait for the disk. `store/mod.rs` lists all pools.
+//! The runtime's *serving threads* run the tasks, and must never wait for the disk. `store/src/lib.rs` lists all pools.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -134,7 +134,7 @@ pub fn mark_serving_thread() {
     IS_SERVING_THREAD.set(true);
 }
 
-pub fn is_serving_thread() -> bool {
+pub(crate) fn is_serving_thread() -> bool {
     IS_SERVING_THREAD.get()
 }
 

@@ -43,7 +43,7 @@ pub async fn take_turns<F: Future>(work: Pin<&mut F>) -> F::Output {
 }
 
 /// Returns whether the serving threads of `runtime` cannot keep up with their tasks.
-pub fn are_serving_threads_behind(runtime: &Handle) -> bool {
+pub(crate) fn are_serving_threads_behind(runtime: &Handle) -> bool {
     WAITING_COUNT.load(Ordering::Relaxed) + runtime.metrics().global_queue_depth() > QUEUED_TASKS_MAX
 }
 

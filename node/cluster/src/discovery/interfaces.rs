@@ -3,10 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use if_addrs::{IfAddr, Interface};
+use imirror_base::os::{net, netlink};
 use imirror_protocol::NetworkInterface;
 use ipnet::IpNet;
-
-use crate::os::{net, netlink};
 
 /// Name prefixes of interfaces for containers, virtual machines and overlay networks.
 const VIRTUAL_INTERFACE_PREFIXES: [&str; 32] = [
@@ -94,7 +93,7 @@ pub fn addresses_to_advertise(listen: SocketAddr) -> Vec<SocketAddr> {
 }
 
 /// Describes the interface that has this node's preferred address, as far as the kernel reports it.
-pub fn describe_interface(listen: SocketAddr) -> NetworkInterface {
+pub(crate) fn describe_interface(listen: SocketAddr) -> NetworkInterface {
     let address = addresses_to_advertise(listen).first().map(SocketAddr::ip);
     let interface = if_addrs::get_if_addrs().into_iter().flatten().find(|interface| Some(interface.ip()) == address);
     let Some(interface) = interface else { return NetworkInterface::default() };
@@ -107,7 +106,7 @@ pub fn describe_interface(listen: SocketAddr) -> NetworkInterface {
 }
 
 /// Returns whether `address` is reachable without a router or a tunnel.
-pub fn is_on_link(address: IpAddr) -> bool {
+pub(crate) fn is_on_link(address: IpAddr) -> bool {
     address.is_loopback() || is_in_interface_subnet(&if_addrs::get_if_addrs().unwrap_or_default(), address)
 }
 
@@ -155,7 +154,7 @@ fn addresses_by_preference(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::discovery::tests::fake_interface;
+    use crate::discovery::tests::fake_interface;
     use if_addrs::IfOperStatus;
 
     #[test]

@@ -7,6 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::net;
 use imirror_protocol::NodeId;
 use mdns_sd::{
     Error, IfKind, IfPredicate, MDNS_PORT, Receiver, ResolvedService, ScopedIp, ServiceDaemon, ServiceEvent,
@@ -17,9 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{DiscoveredAddress, DiscoveryMethod, MdnsAnnouncement, OtherSiteNode, OtherSiteNodes, interfaces};
-use crate::cluster::site::sanitise_node_name;
-use crate::os::clock::Clock;
-use crate::os::net;
+use crate::site::sanitise_node_name;
 
 /// The mDNS service type under which imirror nodes announce themselves to each other.
 const NODE_SERVICE_TYPE: &str = "_imirror._udp.local.";

@@ -15,6 +15,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::os::netlink::NetworkEvents;
+use imirror_base::os::tasks;
 use imirror_protocol::NodeId;
 use imirror_protocol::token::SiteId;
 use parking_lot::Mutex;
@@ -22,10 +24,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::os::netlink::NetworkEvents;
-use crate::os::tasks;
-
-pub use interfaces::{addresses_to_advertise, describe_interface, is_on_link, lan_interfaces};
+pub use interfaces::{addresses_to_advertise, lan_interfaces};
+pub(crate) use interfaces::{describe_interface, is_on_link};
 use remembered::MemberAddresses;
 pub(super) use remembered::read_addresses_of_running_nodes;
 
@@ -56,12 +56,12 @@ pub struct MdnsAnnouncement {
 #[derive(Debug, Clone, Default)]
 pub struct DiscoveryOptions {
     pub mdns: bool,
-    /// The addresses of other nodes from the configuration (the seeds), as `HOST:PORT`. See [`crate::config::Site`].
+    /// The addresses of other nodes from the configuration (the seeds), as `HOST:PORT`. See [`imirror_base::config::Site`].
     pub seeds: Vec<String>,
     /// The file that keeps peer addresses across restarts. Its directory must exist.
     pub remembered_file: PathBuf,
     /// Whether to avoid periodic work. The mDNS queries then stop after a few seconds, until
-    /// [`Discovery::search_again_after`] is called. The node still responds to queries, so later nodes find it.
+    /// `Discovery::search_again_after` is called. The node still responds to queries, so later nodes find it.
     pub searches_on_demand: bool,
     /// Whether to leave out the announcement by which apt discovers a proxy.
     pub hides_from_apt: bool,
@@ -171,14 +171,14 @@ impl Discovery {
     }
 
     /// Starts another mDNS search if the previous one was requested at least `interval` ago.
-    pub fn search_again_after(&self, interval: Duration) {
+    pub(crate) fn search_again_after(&self, interval: Duration) {
         if self.searches.borrow().elapsed() >= interval {
             self.searches.send_replace(Instant::now());
         }
     }
 
     /// Returns the nodes of other sites that are currently announced on the local network.
-    pub fn nodes_of_other_sites(&self) -> Vec<OtherSiteNode> {
+    pub(crate) fn nodes_of_other_sites(&self) -> Vec<OtherSiteNode> {
         self.other_site_nodes.lock().values().cloned().collect()
     }
 
@@ -189,7 +189,7 @@ impl Discovery {
     }
 
     /// Deletes the saved addresses of a node that has been removed from the site.
-    pub fn remove_saved_addresses(&self, addresses: &[SocketAddr]) {
+    pub(crate) fn remove_saved_addresses(&self, addresses: &[SocketAddr]) {
         self.member_addresses.send_modify(|members| members.remove(addresses));
     }
 
@@ -199,7 +199,7 @@ impl Discovery {
     }
 
     /// Replaces this node's mDNS announcement with one for the ID `node`.
-    pub fn announce_new_node_id(&self, node: NodeId) {
+    pub(crate) fn announce_new_node_id(&self, node: NodeId) {
         self.announcement.send_modify(|announcement| announcement.node = node);
     }
 

@@ -5,11 +5,11 @@ use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
 use tokio::sync::{mpsc, watch};
 
 use super::{DiscoveredAddress, DiscoveryMethod};
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
 
 /// The suffix that marks, in the file of saved peer addresses, the address of a node that announced its shutdown. This
 /// node still tries to connect to such an address, but does not report the stopped node to the administrator as
@@ -105,7 +105,7 @@ fn merge_with_saved_addresses(
 }
 
 /// Returns the addresses in `file` that are not marked as shut down.
-pub(in crate::cluster) fn read_addresses_of_running_nodes(file: &Path) -> Vec<SocketAddr> {
+pub(crate) fn read_addresses_of_running_nodes(file: &Path) -> Vec<SocketAddr> {
     read_address_file(file).into_iter().filter(|(_, has_left)| !has_left).map(|(address, _)| address).collect()
 }
 

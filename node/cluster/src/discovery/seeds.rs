@@ -4,12 +4,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use imirror_base::config::units;
+use imirror_base::os::net;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::{DiscoveredAddress, DiscoveryMethod};
-use crate::config::units;
-use crate::os::net;
 
 /// The interval at which the host name of a configured seed node is resolved again and its addresses are passed on for
 /// connecting, because the seed's address can change and a failed node can return.
@@ -87,7 +87,7 @@ async fn report_addresses<F: Future<Output = Vec<SocketAddr>>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::tasks;
+    use imirror_base::os::tasks;
 
     #[tokio::test(start_paused = true)]
     async fn seed_address_is_rediscovered_every_thirty_seconds() {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use imirror_content::KeyHash;
 use imirror_protocol::Input;
 
 use super::{Site, to_protocol_key};
-use crate::content::KeyHash;
 
 impl Site {
     /// Makes all nodes pause their requests to an upstream server for `time`. `upstream` is a hash that identifies the

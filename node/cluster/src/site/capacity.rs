@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::os::netlink::{TcpSendStats, tcp_send_stats_on_port};
+use imirror_base::os::tasks;
 use imirror_protocol::Input;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{Site, SiteCallbacks};
-use crate::cluster::discovery::describe_interface;
-use crate::os::netlink::{TcpSendStats, tcp_send_stats_on_port};
-use crate::os::tasks;
+use crate::discovery::describe_interface;
 
 const CLIENT_TRAFFIC_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 

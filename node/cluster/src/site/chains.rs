@@ -6,23 +6,23 @@
 //!    (`protocol/src/chains.rs`) tells it to follow a peer, or to lead. A leader continues as in any other miss.
 //!    `protocol/src/link.rs` derives from each node's interface how fast it can relay. If a holder or a server has
 //!    enough capacity for the whole crowd, all nodes lead, and so read from it.
-//! 2. `fetch/download/relay.rs` passes the bytes on in small pieces, and withholds only the last byte until they are
+//! 2. `fetch/src/download/relay.rs` passes the bytes on in small pieces, and withholds only the last byte until they are
 //!    verified. If they are wrong, it retracts them, and the nodes behind it start over.
 //! 3. The tracker can assign another source at any time, and the scheduler then continues from there.
 //! 4. Meanwhile the scheduler tries other holders and mirrors, as `protocol/src/comparison.rs` decides. Followers take
 //!    turns to do so (`protocol/src/chains/turns.rs`). If the better mirror is one that only a later client has
-//!    named, that client alone leaves for it (`fetch/download/later_mirrors.rs`).
+//!    named, that client alone leaves for it (`fetch/src/download/later_mirrors.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_content::KeyHash;
 use imirror_protocol::chains::{Assignment, CHAINED_DOWNLOADS_MAX, ChainInput, DownloadProgress, LeaderSource};
 use imirror_protocol::{Input, Key, NodeId};
+use imirror_store::PartialObject;
 use tokio::sync::watch;
 
 use super::{Site, SiteState, to_protocol_key};
-use crate::content::KeyHash;
-use crate::store::PartialObject;
 
 /// Timeout for an assignment. The state machine has a shorter one, but stops when the node leaves the site.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(4);

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use imirror_base::config::Role;
+use imirror_base::os::tasks;
 use imirror_protocol::{ConnectionId, Input, NodeId};
 use quinn::Endpoint;
 use tokio::sync::{mpsc, watch};
@@ -12,12 +14,10 @@ use tokio::time::MissedTickBehavior;
 
 use super::warnings::PeerWarning;
 use super::{LoadAndCacheUsage, Site, SiteCallbacks, SiteState, reports, zones};
-use crate::cluster::discovery::DiscoveredAddress;
-use crate::cluster::endpoint::unmap_ipv4_address;
-use crate::cluster::links::{self, LinkEvent, NewConnection, PeerLink, StreamKind};
-use crate::cluster::roster::Roster;
-use crate::config::Role;
-use crate::os::tasks;
+use crate::discovery::DiscoveredAddress;
+use crate::endpoint::unmap_ipv4_address;
+use crate::links::{self, LinkEvent, NewConnection, PeerLink, StreamKind};
+use crate::roster::Roster;
 
 /// The maximum number of concurrent incoming handshakes. Further peers are refused and retry later.
 pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 64;
@@ -39,7 +39,7 @@ const INCOMPATIBLE_PEER_TTL: Duration = Duration::from_secs(75);
 
 impl Site {
     /// Returns the nodes that are refused for their version, each with its address.
-    pub(crate) fn incompatible_peers(&self) -> Vec<(NodeId, IpAddr)> {
+    pub fn incompatible_peers(&self) -> Vec<(NodeId, IpAddr)> {
         let mut state = self.0.lock_state();
         let connected: Vec<NodeId> = state.links.keys().copied().collect();
         state.incompatible.retain(|node, (_, at)| at.elapsed() < INCOMPATIBLE_PEER_TTL && !connected.contains(node));
@@ -47,7 +47,7 @@ impl Site {
     }
 
     /// Keeps dialling the servers that `roster` lists, and drops the addresses of those that have been removed.
-    pub(crate) fn dial_servers_of(&self, roster: &mut Roster) {
+    pub fn dial_servers_of(&self, roster: &mut Roster) {
         for (node, address) in roster.take_removed_servers() {
             let last_address = self.0.last_peer_addresses.lock().remove(&node);
             let addresses: Vec<_> = address.into_iter().chain(last_address).collect();
@@ -97,7 +97,7 @@ impl Site {
     /// Logs a firewall warning if `address`, which did not respond over UDP, accepts TCP connections.
     async fn warn_if_udp_blocked(&self, address: SocketAddr) {
         #[cfg(debug_assertions)]
-        if crate::os::simulation::is_active() {
+        if imirror_base::os::simulation::is_active() {
             return;
         }
         let connecting = tokio::time::timeout(FIREWALL_CHECK_TIMEOUT, tokio::net::TcpStream::connect(address));

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use imirror_content::KeyHash;
 use imirror_protocol::{COUNTER_UNITS_PER_REQUEST, Input, Key};
 
 use super::{Site, SiteInner, to_protocol_key};
-use crate::content::KeyHash;
 
 /// The maximum number of objects whose request counts are waiting to be passed to the cluster state machine. Requests
 /// for further objects are not counted.

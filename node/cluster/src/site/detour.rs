@@ -6,6 +6,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::rules::access::AccessRequest;
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::RequestingClient;
 use serde::{Deserialize, Serialize};
@@ -13,9 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::Site;
-use crate::cluster::links::{PeerStream, StreamKind};
-use crate::fault::{Cause, Fault};
-use crate::rules::access::AccessRequest;
+use crate::links::{PeerStream, StreamKind};
 
 const ACCEPTED: u8 = 2;
 const REFUSED_BY_RULE: u8 = 3;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use imirror_base::os::tasks;
+use imirror_content::KeyHash;
 use imirror_protocol::{Input, Key, NodeId, Output, PeerFault};
 use tokio::sync::mpsc;
 
 use super::leases::DownloadLeaseResponse;
 use super::warnings::PeerWarning;
 use super::{PeerPurgeRequest, PurgeResult, Site, SiteCallbacks, SiteInner, SiteState};
-use crate::content::KeyHash;
-use crate::os::tasks;
 
 /// The maximum number of nodes remembered as having announced their shutdown.
 const REMEMBERED_NODE_SHUTDOWNS_MAX: usize = 1024;

@@ -1,12 +1,12 @@
 //! The callbacks through which the cluster code uses the rest of the node, such as its cache.
 
 use futures_util::future::BoxFuture;
+use imirror_base::config::Role;
+use imirror_content::KeyHash;
 use imirror_protocol::NodeId;
 
 use super::PeerPurgeRequest;
-use crate::cluster::links::PeerStream;
-use crate::config::Role;
-use crate::content::KeyHash;
+use crate::links::PeerStream;
 
 /// The operations that the cluster code needs from the rest of this node, such as serving, copying and purging objects.
 pub trait SiteCallbacks: Send + Sync + 'static {
@@ -32,7 +32,7 @@ pub trait SiteCallbacks: Send + Sync + 'static {
     /// Returns false if no limit is configured.
     fn share_upstream_bandwidth_limit(&self, nodes: usize) -> bool;
     /// Returns the text report, such as this node's status, that a peer with `role` has requested to show to a user.
-    /// Returns `None` if the query is invalid. See [`super::Site::request_report_from_peer`].
+    /// Returns `None` if the query is invalid. See `Site::request_report_from_peer`.
     fn report(&self, role: Role, query: String) -> BoxFuture<'static, Option<String>>;
 }
 

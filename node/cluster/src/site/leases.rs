@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use imirror_content::KeyHash;
 use imirror_protocol::{DownloadRoute, Input, Instant, Key, LeaseRequestDetails, NodeId, ObjectVersion};
 use tokio::sync::oneshot;
 
 use super::{Site, SiteState, to_protocol_key};
-use crate::content::KeyHash;
 
 /// Timeout for requesting a download lease, the permission to be the only node that downloads an object from upstream.
 /// After the timeout, this node downloads the object anyway. The cluster state machine normally responds within 400 ms

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use imirror_base::os::entropy;
+use imirror_content::KeyHash;
 use imirror_protocol::message::{PurgeCause, PurgeTarget};
 use imirror_protocol::{Input, Key, NodeId};
 use tokio::sync::oneshot;
 
 use super::{Site, split_into_u64s, to_protocol_key};
-use crate::content::KeyHash;
-use crate::os::entropy;
 
 /// Timeout for the other nodes' combined result of a purge. The cluster state machine responds to [`Input::Purge`]
 /// sooner, unless this node has left the site.

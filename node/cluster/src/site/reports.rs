@@ -3,20 +3,20 @@
 
 use std::time::Duration;
 
+use imirror_base::config::Role;
 use imirror_protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::{Site, SiteCallbacks};
-use crate::cluster::links::{PeerStream, StreamKind};
-use crate::config::Role;
+use crate::links::{PeerStream, StreamKind};
 
 /// The maximum size of a peer's request for a text report, in bytes. A longer request gets an empty response. Earlier
 /// imirror versions read only 64 bytes.
 pub(super) const PEER_REPORT_QUERY_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a text report from a peer, in bytes. A longer report is discarded.
-pub(crate) const PEER_REPORT_BYTES_MAX: u64 = 1024 * 1024;
+pub const PEER_REPORT_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Timeout for reading a peer's request for a text report, and for writing the report.
 const REPORT_IO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,14 +24,19 @@ const REPORT_IO_TIMEOUT: Duration = Duration::from_secs(2);
 impl Site {
     /// Requests a text report, such as the peer's status, from `peer`. Returns `None` if the peer does not respond
     /// within `time_limit`. The report is empty if the peer does not support the query or has no result.
-    pub async fn request_report_from_peer(&self, peer: NodeId, query: &str, time_limit: Duration) -> Option<Vec<u8>> {
+    pub(crate) async fn request_report_from_peer(
+        &self,
+        peer: NodeId,
+        query: &str,
+        time_limit: Duration,
+    ) -> Option<Vec<u8>> {
         let exchange = async { request_report(self.open_stream(peer, StreamKind::Report).await.ok()?, query).await };
         timeout(time_limit, exchange).await.ok()?
     }
 }
 
 /// Sends `query` on a new report stream, and reads the report. The caller must apply a timeout.
-pub(in crate::cluster) async fn request_report(mut stream: PeerStream, query: &str) -> Option<Vec<u8>> {
+pub(crate) async fn request_report(mut stream: PeerStream, query: &str) -> Option<Vec<u8>> {
     stream.write_all(query.as_bytes()).await.ok()?;
     stream.shutdown().await.ok()?;
     let mut response = Vec::new();

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use imirror_base::os::clock::Clock;
 use imirror_protocol::{Input, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Site;
-use crate::cluster::discovery::describe_interface;
-use crate::cluster::links::LinkByteCounts;
-use crate::os::clock::Clock;
+use crate::discovery::describe_interface;
+use crate::links::LinkByteCounts;
 
 /// The interval of the periodic checks. It is long, so that the CPU of an idle machine sleeps.
 const NETWORK_CHECK_INTERVAL: Duration = Duration::from_secs(10);

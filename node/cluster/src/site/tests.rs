@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicUsize;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_base::config::Role;
 use imirror_protocol::PeerFault;
 use imirror_protocol::message::{Hello, Message, NodeStatusSummary, VERSION};
 use imirror_protocol::wire::{BoundedVec, VecWithAppendedFields};
@@ -18,8 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime;
 
 use super::*;
-use crate::cluster::identity::TLS_SERVER_NAME;
-use crate::config::Role;
+use crate::identity::TLS_SERVER_NAME;
 
 /// How long a test waits for an expected event before it fails.
 const EXPECTED_EVENT_TIMEOUT: Duration = Duration::from_secs(20);

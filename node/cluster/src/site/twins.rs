@@ -4,8 +4,8 @@ use imirror_protocol::Input;
 use tokio::sync::watch;
 
 use super::Site;
-use crate::cluster::endpoint;
-use crate::cluster::identity::Identity;
+use crate::endpoint;
+use crate::identity::Identity;
 
 impl Site {
     /// Returns a watch that changes whenever this node meets a twin. The value tells whether this node, rather than the

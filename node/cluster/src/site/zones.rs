@@ -4,13 +4,13 @@
 use std::io;
 use std::time::Duration;
 
+use imirror_content::KeyHash;
 use imirror_protocol::{Input, NodeId, NodeNetworkInfo, SPEED_TEST_BYTES, SPEED_TEST_TIMEOUT};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::{Site, to_protocol_key};
-use crate::cluster::links::{PeerStream, StreamKind};
-use crate::content::KeyHash;
+use crate::links::{PeerStream, StreamKind};
 
 /// The minimum size of a download that is used to estimate the speed of the link to a peer or to upstream. A smaller
 /// download ends too quickly to show that speed.
@@ -40,7 +40,7 @@ impl Site {
     }
 
     /// See [`imirror_protocol::Cluster::transfer_timeout_for`].
-    pub(in crate::cluster) fn transfer_timeout_for(&self, peer: NodeId) -> Duration {
+    pub(crate) fn transfer_timeout_for(&self, peer: NodeId) -> Duration {
         self.0.lock_state().cluster.transfer_timeout_for(peer)
     }
 

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::url_path::UrlPath;
 use super::{ExpectedChecksum, Family, images};
-use crate::content::{Digest, KeyHash, Url};
 use crate::rules::outcome::RequestedContentKind;
+use crate::{Digest, KeyHash, Url};
 
 pub(super) type PathClassification = Option<(ContentClass, Option<Digest>)>;
 
@@ -99,7 +99,7 @@ impl UrlClassification {
     }
 
     /// Returns whether a digest in the file name may be wrong, in which case repository metadata takes precedence.
-    pub fn may_have_wrong_digest_in_name(&self) -> bool {
+    pub(crate) fn may_have_wrong_digest_in_name(&self) -> bool {
         self.family.is_some_and(|family| !family.rules().has_reliable_digests_in_names())
     }
 }
@@ -193,7 +193,7 @@ pub fn classify_url(url: &Url) -> UrlClassification {
 }
 
 /// Returns whether `url` is a checksum file such as `SHA256SUMS`.
-pub fn is_checksum_file(url: &Url) -> bool {
+pub(crate) fn is_checksum_file(url: &Url) -> bool {
     images::is_checksum_file(&UrlPath::from_url(url))
 }
 

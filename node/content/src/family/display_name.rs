@@ -40,7 +40,7 @@ pub fn display_name(url: &str) -> String {
 
 /// Returns the name of the package, Python project or container image that the content at `url` belongs to, without
 /// its version: `vlc`, `numpy` or `library/alpine`.
-pub fn package_or_image_name(url: &str) -> Option<String> {
+pub(crate) fn package_or_image_name(url: &str) -> Option<String> {
     if let Some(request) = DigestRequest::from_cache_url(url) {
         // The path of a Hugging Face model file is `ORG/MODEL/resolve/…`, and that of a Go module is `MODULE/@v/…`.
         let label = request.display_name();

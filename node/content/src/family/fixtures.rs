@@ -3,7 +3,7 @@
 
 use super::ContentClass::{self, *};
 use super::Family::{self, *};
-use crate::content::Url;
+use crate::Url;
 
 const BLOCK_BYTES: usize = 512;
 
@@ -23,7 +23,7 @@ pub(crate) fn build_tar_entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// Builds a tar archive from pairs of a path and its content.
-pub(crate) fn build_tar_archive(files: &[(&str, &str)]) -> Vec<u8> {
+pub fn build_tar_archive(files: &[(&str, &str)]) -> Vec<u8> {
     let mut archive: Vec<u8> =
         files.iter().flat_map(|(path, text)| build_tar_entry(path, b'0', text.as_bytes())).collect();
     archive.resize(archive.len() + 2 * BLOCK_BYTES, 0);
@@ -33,7 +33,7 @@ pub(crate) fn build_tar_archive(files: &[(&str, &str)]) -> Vec<u8> {
 const SAMPLE_SHA256_HEX: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// Returns sample URLs with the kind of content (package, metadata or other) as which each must be classified.
-pub(crate) fn sample_urls_with_classes() -> Vec<(Url, ContentClass)> {
+pub fn sample_urls_with_classes() -> Vec<(Url, ContentClass)> {
     let sha = |path: &str| path.replace("{sha}", SAMPLE_SHA256_HEX).replace("{sha32}", &SAMPLE_SHA256_HEX[..32]);
     let url = |path: &str| Url::parse(&format!("http://example.org{}", sha(path))).unwrap();
     SAMPLE_URLS.iter().map(|(path, class, ..)| (url(path), *class)).collect()

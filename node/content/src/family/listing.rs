@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use super::package::{ExpectedChecksum, invalid_data_error};
-use crate::content::{Algorithm, Digest};
+use crate::{Algorithm, Digest};
 
 /// Maximum number of files that a top-level metadata file, such as `InRelease`, may list. Ubuntu lists about ten
 /// thousand.
@@ -48,7 +48,7 @@ impl MetadataListing {
 
     /// Given the `path` of a file in the `earlier` version of the metadata, returns the path of the file that
     /// replaces it in this version.
-    pub fn path_of_replacement_file<'l>(&'l self, earlier: &Self, path: &'l str) -> Option<&'l str> {
+    pub(crate) fn path_of_replacement_file<'l>(&'l self, earlier: &Self, path: &'l str) -> Option<&'l str> {
         match earlier.parts.iter().find(|(_, part)| *part == path) {
             Some((kind, _)) => self.parts.get(kind).map(String::as_str),
             None => self.files.contains_key(path).then_some(path),
@@ -87,7 +87,7 @@ pub fn index_identity(path: &str) -> String {
 }
 
 /// Returns the `by-hash` path under which a mirror can offer the file at `path`.
-pub fn by_hash_path(path: &str, digest: &Digest) -> String {
+pub(crate) fn by_hash_path(path: &str, digest: &Digest) -> String {
     let dir = path.rfind('/').map_or("", |at| &path[..=at]);
     let algorithm = match digest.algorithm() {
         Algorithm::Md5 => "MD5Sum".to_owned(),

@@ -4,7 +4,7 @@
 use super::images::is_architecture_name;
 use super::url_path::UrlPath;
 use super::{Family, MagicNumber, classify_url};
-use crate::content::Url;
+use crate::Url;
 
 /// Magic numbers of file types that are not specific to a package family.
 const GENERIC_MAGIC_NUMBERS: [MagicNumber; 10] = [
@@ -28,7 +28,7 @@ const HTML_START_TAGS: [&str; 9] =
 /// Returns whether `first_bytes`, the start of a response body, has the magic bytes that the file extension in `url`
 /// requires and is not an HTML page. A few bytes are enough for most file types, but an HTML page can start with
 /// several hundred bytes of comments.
-pub fn first_bytes_match_file_type(url: &Url, first_bytes: &[u8]) -> bool {
+pub(crate) fn first_bytes_match_file_type(url: &Url, first_bytes: &[u8]) -> bool {
     let is_at_start = |magic: &&[u8]| first_bytes.iter().zip(magic.iter()).all(|(actual, expected)| actual == expected);
     magic_numbers_of(url).is_none_or(|magic_numbers| magic_numbers.iter().any(is_at_start)) && !is_html(first_bytes)
 }

@@ -13,7 +13,7 @@ mod containers;
 mod deb;
 mod display_name;
 #[cfg(debug_assertions)]
-pub(crate) mod fixtures;
+pub mod fixtures;
 pub(crate) mod images;
 pub(crate) mod listing;
 mod magic;
@@ -30,7 +30,7 @@ mod release_assets;
 mod released;
 mod rpm;
 mod single_version;
-pub(crate) mod tar;
+pub mod tar;
 mod url_path;
 mod version;
 mod xml;
@@ -40,23 +40,28 @@ use std::fmt::Debug;
 use std::io::{self, BufRead};
 
 pub use arch::{signature_of_package, signed_package};
+pub(crate) use classify::is_checksum_file;
 pub use classify::{
     ContentClass, DigestOrigin, ExpectedContent, UrlClassification, VersionSelector, cache_key_url, checksum_file_url,
-    classify_url, is_checksum_file,
+    classify_url,
 };
 use classify::{InstallerFile, PathClassification};
 pub use deb::pdiff;
-pub use display_name::{display_name, package_or_image_name};
+pub use display_name::display_name;
 pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
-pub use listing::{MetadataListing, by_hash_path, index_identity};
-pub use magic::{first_bytes_match_file_type, is_html};
+pub(crate) use listing::by_hash_path;
+pub use listing::{MetadataListing, index_identity};
+pub(crate) use magic::first_bytes_match_file_type;
+pub use magic::is_html;
 pub use maven::{has_maven_layout, is_maven_version_list};
 pub use name_pattern::{SearchPattern, matches_wildcard_pattern};
-pub use naming::{file_name_has_version, package_arch_from_path, package_name_from_path, package_name_with_arch};
+pub(crate) use naming::{file_name_has_version, package_arch_from_path};
+pub use naming::{package_name_from_path, package_name_with_arch};
 pub use npm::NpmTarball;
 pub use ostree::is_libostree;
-pub use package::{ExpectedChecksum, Package, UnparsedRelations};
+pub(crate) use package::UnparsedRelations;
+pub use package::{ExpectedChecksum, Package};
 pub use python::is_python_project_page;
 pub use recognition::{RECOGNITION_BYTES_MAX, has_repository_format, needs_recognition};
 use relation::{Dependency, Requirement, VersionOperator};
@@ -204,7 +209,7 @@ pub fn package_manager_for_user_agent(agent: &[u8]) -> Option<&'static PackageMa
 type MagicNumber = (&'static [&'static str], &'static [&'static [u8]]);
 
 /// A function that parses top-level metadata, such as `InRelease`, into the list of files that it references.
-pub type TopLevelMetadataParser = fn(&[u8]) -> io::Result<MetadataListing>;
+pub(crate) type TopLevelMetadataParser = fn(&[u8]) -> io::Result<MetadataListing>;
 
 /// The repository metadata format of a package family. A repository has a top-level metadata file, such as `InRelease`,
 /// which clients read first and which lists the package indexes. In some families one file serves both purposes.

@@ -9,7 +9,7 @@ use imirror_common::privacy::redact_secrets_in_urls;
 
 use super::display_name::{display_name, package_or_image_name, percent_decode, split_authority_and_path};
 use super::{RegistryPath, ResourceKind, classify_url, package_name_from_path};
-use crate::content::Url;
+use crate::Url;
 
 /// A name, or part of a name, that a user searches for among the cached files. `*` stands for any text.
 #[derive(Debug, Clone)]

@@ -3,7 +3,7 @@
 
 use super::url_path::UrlPath;
 use super::{Family, release_assets};
-use crate::content::Url;
+use crate::Url;
 
 /// Returns `NAME:ARCH` for the package at `url`, or `None` if `url` is not a package.
 pub fn package_name_with_arch(url: &Url) -> Option<String> {
@@ -18,7 +18,7 @@ pub fn package_name_from_path(path: &str) -> Option<String> {
 }
 
 /// Returns the `ARCH` of [`package_name_from_path`].
-pub fn package_arch_from_path(path: &str) -> Option<&str> {
+pub(crate) fn package_arch_from_path(path: &str) -> Option<&str> {
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
     Some(name_and_arch(dir.rsplit('/').next().unwrap_or_default(), name)?.1)
 }
@@ -26,7 +26,7 @@ pub fn package_arch_from_path(path: &str) -> Option<&str> {
 /// Returns whether a package's file name includes its version. Files such as `app_amd64.deb`,
 /// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes. The
 /// version of a release asset is in its tag instead.
-pub fn file_name_has_version(url: &Url) -> bool {
+pub(crate) fn file_name_has_version(url: &Url) -> bool {
     let url_path = UrlPath::from_url(url);
     let tag_result = release_assets::tag_has_version(&url_path);
     if tag_result == Some(false) {

@@ -4,7 +4,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::content::{Algorithm, Digest};
+use crate::{Algorithm, Digest};
 
 /// Maximum length of a name, version, path or other single value in a package index, in bytes.
 pub(crate) const INDEX_VALUE_BYTES_MAX: usize = 4096;
@@ -31,7 +31,7 @@ impl ExpectedChecksum {
     }
 
     /// Returns whether both checksums could describe the same file. If their algorithms differ, only the sizes count.
-    pub fn agrees_with(&self, other: &Self) -> bool {
+    pub(crate) fn agrees_with(&self, other: &Self) -> bool {
         if self.digest.algorithm() == other.digest.algorithm() {
             self.digest == other.digest
         } else {

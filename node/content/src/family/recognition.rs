@@ -11,8 +11,8 @@ use percent_encoding::percent_decode_str;
 use super::RegistryPath;
 use super::magic::{AmbiguousFile, has_magic_number, is_html, skip_comments};
 use super::python::is_python_project_page;
-use crate::content::{Digest, Url};
 use crate::family::matches_wildcard_pattern;
+use crate::{Digest, Url};
 
 /// More bytes than these are never examined. They allow for a licence at the top of a file.
 pub const RECOGNITION_BYTES_MAX: usize = 4096;

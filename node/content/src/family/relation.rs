@@ -33,7 +33,7 @@ impl VersionOperator {
     }
 
     /// Returns the operator's conventional symbol. Debian's `<<` is shown as `<`.
-    pub const fn symbol(self) -> &'static str {
+    pub(crate) const fn symbol(self) -> &'static str {
         match self {
             Self::Less => "<",
             Self::AtMost => "<=",

@@ -7,7 +7,7 @@ use super::{
     ContentClass, Family, classify_url, file_name_has_version, npm, package_name_with_arch, release_assets,
     signed_package,
 };
-use crate::content::Url;
+use crate::Url;
 
 /// The words that mark a rolling build, or a forge's file from a branch, separated by spaces.
 const MOVING_WORDS: &str = "latest current nightly nightlies daily weekly continuous rolling snapshot snapshots dev devel \

@@ -4,7 +4,7 @@
 use super::release_assets::{ARCHIVE_EXTENSIONS, release_tag};
 use super::url_path::UrlPath;
 use super::{has_maven_layout, is_released};
-use crate::content::Url;
+use crate::Url;
 
 const JAVA_EXTENSIONS: [&str; 5] = [".jar", ".war", ".aar", ".pom", ".module"];
 

@@ -1,6 +1,6 @@
 use super::fixtures::{SAMPLE_URLS, sample_urls_with_classes};
 use super::*;
-use crate::content::Url;
+use crate::Url;
 use ContentClass::*;
 use Family::*;
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::content::Url;
+use crate::Url;
 
 /// The last segments of a URL's path. They are percent-decoded only for matching: the cache key keeps the client's
 /// spelling.

@@ -21,14 +21,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use imirror_base::os::mapping::FileMapping;
 use serde::{Deserialize, Serialize};
 
 use super::list;
 use super::resolve;
-use crate::content::{Algorithm, Digest};
 use crate::family::package::{PARENT_DIR, invalid_data_error};
 use crate::family::{Family, MetadataFormat, Package, UnparsedRelations, package_arch_from_path, relation};
-use crate::os::mapping::FileMapping;
+use crate::{Algorithm, Digest};
 
 /// The first bytes of a catalogue file. Increase the number whenever the format changes.
 const MAGIC: &[u8; 15] = b"imirror-list 3\n";
@@ -124,7 +124,7 @@ impl PackageCatalogue {
 
     /// Converts a package index into a catalogue as [`Self::write`] does, but writes to a temporary file next to
     /// `path`. The caller must rename that file.
-    pub fn write_temporary(family: Family, package_index: impl Read, path: &Path) -> io::Result<(PathBuf, u64)> {
+    pub(crate) fn write_temporary(family: Family, package_index: impl Read, path: &Path) -> io::Result<(PathBuf, u64)> {
         // The temporary file name must be unique, because two mirrors can deliver the same package index at the same
         // time.
         static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
@@ -190,7 +190,7 @@ impl PackageCatalogue {
 
     /// Returns whether a read error or a checksum mismatch has occurred since this file was opened. If so, the file
     /// must be rebuilt from the package index.
-    pub fn is_damaged(&self) -> bool {
+    pub(crate) fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
 
@@ -219,7 +219,7 @@ impl PackageCatalogue {
 
     /// Returns the directories above the repository's base URL that contain packages, as relative paths such as
     /// `../../pool/`.
-    pub fn package_dirs_above_base(&self) -> &BTreeSet<String> {
+    pub(crate) fn package_dirs_above_base(&self) -> &BTreeSet<String> {
         &self.parent_dirs
     }
 
@@ -231,7 +231,7 @@ impl PackageCatalogue {
     }
 
     /// Returns the size of the catalogue file in bytes.
-    pub fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.mapping.len()
     }
 
@@ -260,7 +260,7 @@ impl PackageCatalogue {
     }
 
     /// Returns the package at `index` with its dependencies parsed. Recommended packages become optional dependencies.
-    pub fn package_with_dependencies(&self, index: usize) -> Option<resolve::Package<'_>> {
+    pub(crate) fn package_with_dependencies(&self, index: usize) -> Option<resolve::Package<'_>> {
         let record = self.decode_record(self.record_offset(index)?)?;
         let recommended = relation::parse_dependencies(self.metadata_format, record.recommends).into_iter();
         let recommended = recommended.map(|dependency| relation::Dependency { is_optional: true, ..dependency });

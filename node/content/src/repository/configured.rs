@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use imirror_base::config::Repo;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Timestamp;
 use imirror_common::by_digest::DigestRequest;
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Mutex;
 
 use super::ResolvedUrl;
 use super::metalink::{self, MirrorList, RepomdVersions};
-use crate::config::Repo;
-use crate::content::{Digest, Url};
 use crate::family::{UrlClassification, cache_key_url, classify_url};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
 use crate::rules::build_files;
+use crate::{Digest, Url};
 
 /// Maximum number of repositories that are not configured, but whose mirrors the node knows because a client has named
 /// their mirror list. When the limit is reached, the least recently used repository is dropped.
@@ -80,14 +80,14 @@ struct MirrorListState {
 }
 
 impl KnownRepository {
-    fn from_config(name: &str, repo: &Repo) -> Result<Self, crate::content::BadUrl> {
+    fn from_config(name: &str, repo: &Repo) -> Result<Self, crate::BadUrl> {
         let parse = |url: &String| Url::parse(url.trim_end_matches('/'));
         let bases = repo.upstreams.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         let list = repo.metalink.as_ref().map(|url| Url::parse(url)).transpose()?;
         let base_url = match (&list, bases.first()) {
             (Some(list), _) => cache_key_prefix_for_mirror_list(list)?,
             (None, Some(base)) => base.clone(),
-            (None, None) => return Err(crate::content::BadUrl::Host),
+            (None, None) => return Err(crate::BadUrl::Host),
         };
         let name = Some(name.to_owned());
         let keyring = repo.keyring.clone();
@@ -141,13 +141,13 @@ impl KnownRepository {
         self.repomd_versions_from_metalink().is_some_and(|versions| lacks_digest(&versions))
     }
 
-    /// Replaces the mirrors with those in `list`. An empty list is ignored.
-    pub fn set_mirror_list(&self, list: MirrorList) {
+    #[cfg(test)]
+    fn set_mirror_list(&self, list: MirrorList) {
         self.set_mirror_list_unless_older(list, self.read_mirror_state(|mirrors| mirrors.downloaded_at), None);
     }
 
-    /// Like [`Self::set_mirror_list`], but keeps a list that was downloaded later. `error` is the reason why `list` may
-    /// be outdated.
+    /// Replaces the mirrors with those in `list`, unless it is empty or the current list was downloaded later. `error` is
+    /// the reason why `list` may be outdated.
     pub fn set_mirror_list_unless_older(&self, list: MirrorList, downloaded_at: Timestamp, error: Option<Fault>) {
         self.update_mirror_state(|mirrors| {
             if !list.mirrors.is_empty() && downloaded_at >= mirrors.downloaded_at {
@@ -175,7 +175,7 @@ impl KnownRepository {
     }
 
     /// Returns when a client last used this repository.
-    pub fn last_used_at(&self) -> Timestamp {
+    pub(crate) fn last_used_at(&self) -> Timestamp {
         Timestamp(self.used_at.load(Ordering::Relaxed))
     }
 
@@ -413,11 +413,11 @@ impl KnownRepositories {
 
 /// Returns the cache key prefix for a repository that uses a mirror list. Mirrors change over time and differ between
 /// nodes, so the prefix is the URL of the mirror list itself, with the query string turned into a directory.
-fn cache_key_prefix_for_mirror_list(list: &Url) -> Result<Url, crate::content::BadUrl> {
+fn cache_key_prefix_for_mirror_list(list: &Url) -> Result<Url, crate::BadUrl> {
     Url::parse(list.as_str().replacen('?', "/", 1).trim_end_matches('/'))
 }
 
-fn join_url(base: &Url, path: &str) -> Result<Url, crate::content::BadUrl> {
+fn join_url(base: &Url, path: &str) -> Result<Url, crate::BadUrl> {
     base.with_path_and_query(&format!("{}{path}", base.path().trim_end_matches('/')))
 }
 

@@ -28,14 +28,14 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use imirror_base::os::clock::Timestamp;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::ExpectedChecksum;
-use crate::content::Url;
+use crate::Url;
 use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::family::{MetadataListing, by_hash_path};
-use crate::os::clock::Timestamp;
 use pages::IndexPageDigests;
 use parsing::ActiveParses;
 pub use parsing::MetadataParseJob;
@@ -46,7 +46,7 @@ pub use standing::Standing;
 pub use state::TRACKED_REPOSITORIES_MAX;
 use state::{GenerationsState, TopLevelMetadata};
 use storage::MetadataDir;
-pub use succession::PendingReplacement;
+pub(crate) use succession::PendingReplacement;
 pub use view::{RepositoryView, smallest_indexes_for_arch};
 
 /// Maximum number of alternative mirrors returned for one file.

@@ -21,7 +21,7 @@ const PACKAGES_PER_INDEX_MAX: u64 = 4_000_000;
 ///
 /// # Errors
 /// Fails if the index is malformed or corrupt, or if `on_package` fails.
-pub fn read_package_index(
+pub(crate) fn read_package_index(
     metadata_format: &dyn MetadataFormat,
     input: impl Read,
     on_package: impl FnMut(Package) -> io::Result<()>,

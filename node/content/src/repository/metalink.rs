@@ -6,7 +6,7 @@ use quick_xml::XmlVersion::Explicit1_0;
 use quick_xml::events::{BytesStart, Event};
 use serde::{Deserialize, Serialize};
 
-use crate::content::{Algorithm, Digest, Url};
+use crate::{Algorithm, Digest, Url};
 
 /// Maximum number of mirrors taken from a mirror list. The nearest mirrors come first, and a request tries only a few.
 pub const MIRRORS_PER_LIST_MAX: usize = 32;
@@ -14,7 +14,7 @@ pub const MIRRORS_PER_LIST_MAX: usize = 32;
 /// The suffix of every mirror URL in a metalink. These URLs point to the repository's `repomd.xml`, not to its base
 /// directory.
 pub const REPOMD_PATH: &str = "/repodata/repomd.xml";
-pub const REPOMD_NAME: &str = "repomd.xml";
+pub(crate) const REPOMD_NAME: &str = "repomd.xml";
 
 /// Maximum number of older `repomd.xml` versions taken from a metalink.
 const OLDER_REPOMD_VERSIONS_MAX: usize = 32;

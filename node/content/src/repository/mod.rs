@@ -6,22 +6,22 @@ pub mod catalogue;
 mod configured;
 mod decompress;
 mod generations;
-pub mod list;
+pub(crate) mod list;
 pub mod metalink;
 pub mod name_index;
 pub mod patching;
 pub mod resolve;
 pub mod root;
 pub mod signature;
-pub(crate) mod zchunk;
+pub mod zchunk;
 
-use crate::content::Url;
+use crate::Url;
 pub use crate::family::ExpectedChecksum;
 
 pub use configured::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
 pub use generations::{
-    ContentId, ListedFile, MetadataGenerations, MetadataParseJob, PendingReplacement, RepositoryView, Standing,
-    TRACKED_REPOSITORIES_MAX, TopLevelMetadataStatus, package_request_url, smallest_indexes_for_arch,
+    ContentId, ListedFile, MetadataGenerations, MetadataParseJob, RepositoryView, Standing, TRACKED_REPOSITORIES_MAX,
+    TopLevelMetadataStatus, package_request_url, smallest_indexes_for_arch,
 };
 
 /// The cache key for a requested URL, and the upstream URLs from which its content can be fetched.

@@ -7,7 +7,7 @@ use imirror_common::hashing::DigestHasher;
 use super::ExpectedChecksum;
 use super::decompress::decompress;
 use super::list::DECOMPRESSED_INDEX_BYTES_MAX;
-use crate::content::Digest;
+use crate::Digest;
 use crate::family::package::invalid_data_error;
 use crate::family::pdiff::PatchedReader;
 

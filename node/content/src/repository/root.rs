@@ -8,11 +8,11 @@ use std::io::{self, Read};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::content::{Algorithm, Digest, Url};
 use crate::family::images::digests::{parse_checksum_file, parse_treeinfo};
 use crate::family::listing::{RepositoryDirs, strip_inline_signature};
 use crate::family::package::invalid_data_error;
 use crate::family::{Family, MetadataFormat, MetadataListing, is_checksum_file};
+use crate::{Algorithm, Digest, Url};
 
 /// Maximum size of a top-level metadata file such as `InRelease`, in bytes. Ubuntu's is smaller than 2 MB.
 const TOP_LEVEL_METADATA_BYTES_MAX: u64 = 32 * 1024 * 1024;

@@ -9,12 +9,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use base64::Engine;
+use imirror_base::os::process;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::root::locate_top_level_metadata;
-use crate::content::Url;
+use crate::Url;
 use crate::family::SignatureLocation;
-use crate::os::process;
 
 /// Maximum size of a keyring file, in bytes.
 const KEYRING_BYTES_MAX: u64 = 16 * 1024 * 1024;

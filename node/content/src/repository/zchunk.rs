@@ -32,19 +32,19 @@ struct Chunk {
 }
 
 /// The header of a zchunk file. The chunks follow it without gaps.
-pub(crate) struct ZchunkHeader {
+pub struct ZchunkHeader {
     /// The header's size in bytes, from the start of the file.
-    pub(crate) length: u64,
+    pub length: u64,
     is_compressed: bool,
     chunks: Vec<Chunk>,
 }
 
 /// A part of a file that an earlier version of the file contains too.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ReusedRange {
-    pub(crate) range: Range<u64>,
+pub struct ReusedRange {
+    pub range: Range<u64>,
     /// The offset of the same bytes in the earlier version.
-    pub(crate) old_offset: u64,
+    pub old_offset: u64,
 }
 
 impl ZchunkHeader {
@@ -52,7 +52,7 @@ impl ZchunkHeader {
     ///
     /// # Errors
     /// Fails if `lead` is not the start of a zchunk file, or if the header is larger than 32 MiB.
-    pub(crate) fn length_from_lead(mut lead: &[u8]) -> io::Result<u64> {
+    pub fn length_from_lead(mut lead: &[u8]) -> io::Result<u64> {
         let available = lead.len();
         let (checksum_bytes, rest) = read_lead(&mut lead)?;
         Ok((available - lead.len()) as u64 + checksum_bytes + rest)
@@ -62,7 +62,7 @@ impl ZchunkHeader {
     ///
     /// # Errors
     /// Fails if the header is truncated, is malformed, or uses an unsupported feature.
-    pub(crate) fn read(input: impl Read) -> io::Result<Self> {
+    pub fn read(input: impl Read) -> io::Result<Self> {
         let mut input = input.take(u64::MAX);
         let (checksum_bytes, rest) = read_lead(&mut input)?;
         skip_bytes(&mut input, checksum_bytes)?;
@@ -75,7 +75,7 @@ impl ZchunkHeader {
     }
 
     /// Returns the parts of this file that the file with the header `old` contains too, in ascending order.
-    pub(crate) fn ranges_shared_with(&self, old: &Self) -> Vec<ReusedRange> {
+    pub fn ranges_shared_with(&self, old: &Self) -> Vec<ReusedRange> {
         let old_offsets: HashMap<&Chunk, u64> = old.chunk_ranges().map(|(chunk, range)| (chunk, range.start)).collect();
         let mut shared: Vec<ReusedRange> = Vec::new();
         for (chunk, range) in self.chunk_ranges().filter(|(_, range)| !range.is_empty()) {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use http::header::{AGE, DATE, EXPIRES, HeaderName, LAST_MODIFIED};
 use http::{HeaderMap, StatusCode};
+use imirror_base::os::clock::Timestamp;
 
 use super::cache_control::{DELTA_SECONDS_MAX, Directives, parse_delta_seconds};
 use super::version;
-use crate::os::clock::Timestamp;
 
 /// The upper limit for a heuristic freshness lifetime.
 const HEURISTIC_LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -39,7 +39,7 @@ pub fn current_age(headers: &HeaderMap, validated_at: Timestamp, now: Timestamp)
 
 /// Returns the freshness lifetime for a shared cache (RFC 9111 4.2.1): the explicit lifetime if there is one, and
 /// otherwise a heuristic one where that is permitted.
-pub fn freshness_lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
+pub(crate) fn freshness_lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
     let directives = Directives::from_response(headers);
     explicit_lifetime(&directives, headers).unwrap_or_else(|| heuristic_lifetime(status, &directives, headers))
 }

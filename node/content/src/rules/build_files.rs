@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use percent_encoding::percent_decode_str;
 
 use super::access::Secret;
-use crate::content::Url;
+use crate::Url;
 use crate::family::{ContentClass, Family, UrlClassification, belongs_to_one_version, classify_url, has_maven_layout};
 
 /// How long upstream may be silent before a client gets a recorded status or a peer's headers. Gradle gives up after 30
@@ -21,7 +21,7 @@ pub const SILENCE_LIMIT: Duration = Duration::from_secs(10);
 const OWN_PARAMETER: &str = "imirror-entry=";
 
 /// Classifies `url`. `is_declared` is whether it belongs to a named repository with `keep_fresh`.
-pub fn classify(url: &Url, is_declared: bool) -> UrlClassification {
+pub(crate) fn classify(url: &Url, is_declared: bool) -> UrlClassification {
     let by_path = classify_url(url);
     if !is_declared || by_path.class.is_repository_content() || may_leave_its_directory(url) {
         return by_path;

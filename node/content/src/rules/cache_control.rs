@@ -7,7 +7,7 @@ use http::HeaderMap;
 use http::header::{CACHE_CONTROL, HeaderName};
 
 /// The number of seconds that represents an overflow or infinity (RFC 9111 1.2.2).
-pub const DELTA_SECONDS_MAX: u64 = 1 << 31;
+pub(crate) const DELTA_SECONDS_MAX: u64 = 1 << 31;
 
 /// The directives from all `Cache-Control` lines of a message, in order. Names are in lower case and arguments are
 /// unquoted.
@@ -22,14 +22,14 @@ impl Directives {
     }
 
     /// Parses the directives addressed to the origin's CDN (`CDN-Cache-Control`, RFC 9213).
-    pub fn from_cdn_cache_control(headers: &HeaderMap) -> Self {
+    pub(crate) fn from_cdn_cache_control(headers: &HeaderMap) -> Self {
         Self::from_header_named(headers, HeaderName::from_static("cdn-cache-control"))
     }
 
     /// Parses a response's `Cache-Control` headers, and adds `no-cache`, `no-store` and `private` from
     /// `CDN-Cache-Control`. Restrictions on the origin's CDN also apply to this cache, but permissions for the CDN do
     /// not.
-    pub fn from_response(headers: &HeaderMap) -> Self {
+    pub(crate) fn from_response(headers: &HeaderMap) -> Self {
         let mut all = Self::from_headers(headers);
         let is_restriction = |name: &str| matches!(name, "no-cache" | "no-store" | "private");
         all.0.extend(Self::from_cdn_cache_control(headers).0.into_iter().filter(|(name, _)| is_restriction(name)));
@@ -46,38 +46,38 @@ impl Directives {
     }
 
     /// Returns whether the directive is present without an argument, in which case it applies to the whole message.
-    pub fn has_without_argument(&self, name: &str) -> bool {
+    pub(crate) fn has_without_argument(&self, name: &str) -> bool {
         self.0.iter().any(|(n, argument)| n == name && argument.as_deref().unwrap_or_default().is_empty())
     }
 
     /// Returns the duration given by the first directive called `name` (RFC 9111 4.2.1). An invalid number counts as
     /// zero, which makes a response stale.
-    pub fn directive_duration(&self, name: &str) -> Option<Duration> {
+    pub(crate) fn directive_duration(&self, name: &str) -> Option<Duration> {
         let (_, argument) = self.0.iter().find(|(n, _)| n == name)?;
         Some(argument.as_deref().and_then(parse_delta_seconds).unwrap_or_default())
     }
 
     /// Returns the header names listed in a directive's argument, as in `private="set-cookie, x-user"`.
-    pub fn headers_named_by_directive(&self, name: &str) -> impl Iterator<Item = HeaderName> {
+    pub(crate) fn headers_named_by_directive(&self, name: &str) -> impl Iterator<Item = HeaderName> {
         let arguments = self.0.iter().filter(move |(n, _)| n == name).filter_map(|(_, argument)| argument.as_deref());
         arguments.flat_map(|names| names.split(',')).filter_map(|name| HeaderName::try_from(name.trim()).ok())
     }
 }
 
 /// Parses a number of seconds, capped at `DELTA_SECONDS_MAX`. Returns `None` unless `text` consists only of digits.
-pub fn parse_delta_seconds(text: &str) -> Option<Duration> {
+pub(crate) fn parse_delta_seconds(text: &str) -> Option<Duration> {
     let is_numeric = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     is_numeric.then(|| Duration::from_secs(text.parse().unwrap_or(DELTA_SECONDS_MAX).min(DELTA_SECONDS_MAX)))
 }
 
 /// Splits a comma-separated header value, ignoring commas in quoted strings (RFC 9110 5.6.1, 5.6.4). If a quote is
 /// never closed, every comma is a separator, so that a stray quote cannot hide a `no-store` directive.
-pub fn split_list_members(list: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn split_list_members(list: &str) -> impl Iterator<Item = &str> {
     split_list(list, QuoteState { escapes: true, ..QuoteState::default() })
 }
 
 /// Splits a list of entity tags. A backslash is an ordinary character in an entity tag (RFC 9110 8.8.3).
-pub fn split_entity_tags(list: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn split_entity_tags(list: &str) -> impl Iterator<Item = &str> {
     split_list(list, QuoteState::default())
 }
 

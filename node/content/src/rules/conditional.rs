@@ -67,7 +67,7 @@ pub fn evaluate_preconditions(
 /// Returns whether `If-Range` is absent or allows the range to be served (RFC 9110 13.1.5). An entity tag must match
 /// strongly and a date must match exactly. apt resumes downloads with the date that it received, so a cached
 /// `Last-Modified` must never be rewritten.
-pub fn if_range_allows_range(request: &HeaderMap, stored: &HeaderMap) -> bool {
+pub(crate) fn if_range_allows_range(request: &HeaderMap, stored: &HeaderMap) -> bool {
     let mut conditions = request.get_all(IF_RANGE).iter();
     let Some(condition) = conditions.next() else {
         return true;

@@ -18,16 +18,17 @@ pub mod damage;
 
 use std::time::Duration;
 
+use imirror_base::config::FreshnessWindow;
+use imirror_base::os::clock::Timestamp;
+
 use super::FileVersion;
 use super::listed_versions::ListedVersions;
 use super::packages::{RequestDirectives, remaining_explicit_lifetime};
-use crate::config::FreshnessWindow;
-use crate::content::{Digest, Url};
 use crate::family::{
     ContentClass, ExpectedChecksum, ExpectedContent, UrlClassification, VersionSelector, classify_url,
     file_name_has_version, is_released, signed_package,
 };
-use crate::os::clock::Timestamp;
+use crate::{Digest, Url};
 
 /// The longest time for which a package whose digest is unknown is served without revalidation, whatever lifetime
 /// upstream specifies. CDNs often specify a year for every file.

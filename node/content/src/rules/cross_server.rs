@@ -9,8 +9,8 @@ use http::HeaderMap;
 
 use super::version::has_validators;
 use super::{CachedResponseHead, Provenance};
-use crate::content::{Digest, Url, is_same_origin};
 use crate::family::{DigestOrigin, ExpectedContent, classify_url};
+use crate::{Digest, Url, is_same_origin};
 
 /// Returns the status and headers with which a file that was obtained for `obtained_for` is served or cached under
 /// `requested`. The result has no headers if the two URLs name different servers.
@@ -72,7 +72,7 @@ pub fn may_stream_unverified(download: UnverifiedDownload<'_>, requested: &Url, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::Algorithm;
+    use crate::Algorithm;
     use crate::family::ExpectedChecksum;
 
     fn url(text: &str) -> Url {

@@ -186,8 +186,8 @@ impl FetchPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::{Algorithm, Digest};
     use crate::family::{ExpectedChecksum, VersionSelector};
+    use crate::{Algorithm, Digest};
 
     /// Returns the names of the plan's fields that are true.
     fn summary(plan: FetchPlan) -> String {

@@ -8,9 +8,9 @@ use std::borrow::Cow;
 
 use http::header::{HeaderName, VIA};
 use http::{HeaderMap, HeaderValue};
+use imirror_base::fault::{Cause, Fault};
 
 use super::cache_control::split_list_members;
-use crate::fault::{Cause, Fault};
 use crate::rules::outcome::Outcome;
 
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
@@ -22,12 +22,12 @@ const VIA_ENTRIES_MAX: usize = 32;
 
 /// The names that identify this node and its site (cluster) in the `Via`, `CDN-Loop` and `Cache-Status` headers.
 #[derive(Debug)]
-pub(crate) struct NodeHeaderIdentity {
+pub struct NodeHeaderIdentity {
     name: String,
     /// The identifier in `CDN-Loop` that all nodes of this site (cluster) share.
     site: String,
     /// This node's `Via` entry in responses, in the form `1.1 NAME (imirror)`.
-    pub(crate) via: HeaderValue,
+    pub via: HeaderValue,
     /// The `Via` entry in requests. It has the site's identifier, because a node's name is usually its host name, which
     /// upstream must not learn.
     request_via: HeaderValue,
@@ -35,7 +35,7 @@ pub(crate) struct NodeHeaderIdentity {
 }
 
 impl NodeHeaderIdentity {
-    pub(crate) fn new(name: &str, site: &str) -> Result<Self, Fault> {
+    pub fn new(name: &str, site: &str) -> Result<Self, Fault> {
         let site = format!("imirror-{site}");
         let value = |text: &str| {
             HeaderValue::try_from(text)
@@ -48,13 +48,13 @@ impl NodeHeaderIdentity {
     /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. Requests that the node makes to fill its cache do
     /// not copy the client's `Via`, because the same Squid can be both the node's client and its parent proxy, and
     /// Squid responds with 403 to a request that has its own name in `Via`. `CDN-Loop` is preserved in every request.
-    pub(crate) fn add_via_and_cdn_loop(&self, headers: &mut HeaderMap) {
+    pub fn add_via_and_cdn_loop(&self, headers: &mut HeaderMap) {
         append_via(headers, &self.request_via);
         headers.append(CDN_LOOP, self.cdn_loop.clone());
     }
 
     /// Returns the request's `Via` and `CDN-Loop` headers with this node added, for sending to the next proxy.
-    pub(crate) fn loop_detection_headers(&self, headers: &HeaderMap) -> HeaderMap {
+    pub fn loop_detection_headers(&self, headers: &HeaderMap) -> HeaderMap {
         let mut hops = cdn_loop_headers(headers);
         headers.get_all(VIA).iter().for_each(|value| {
             hops.append(VIA, value.clone());
@@ -64,20 +64,14 @@ impl NodeHeaderIdentity {
     }
 
     /// Returns this node's entry for the `Cache-Status` header (RFC 9211).
-    pub(crate) fn cache_status(&self, outcome: Outcome) -> HeaderValue {
+    pub fn cache_status(&self, outcome: Outcome) -> HeaderValue {
         HeaderValue::try_from(format!("{}; {}", cache_status_identifier(&self.name), outcome.cache_status_parameters()))
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
     /// Returns the `Cache-Status` value for a response that came from another node. The value has that peer's entry,
     /// followed by this node's entry.
-    pub(crate) fn cache_status_via_peer(
-        &self,
-        peer: &str,
-        is_peer_hit: bool,
-        outcome: Outcome,
-        stored: bool,
-    ) -> HeaderValue {
+    pub fn cache_status_via_peer(&self, peer: &str, is_peer_hit: bool, outcome: Outcome, stored: bool) -> HeaderValue {
         let own = self.cache_status(outcome);
         let own = own.to_str().unwrap_or_default();
         let peer_status = if is_peer_hit { "hit" } else { "fwd=uri-miss; collapsed" };
@@ -88,7 +82,7 @@ impl NodeHeaderIdentity {
 
     /// Fails if the request has already passed through this node, through another node of its site (cluster), or
     /// through too many proxies. `is_site_node` returns whether a name belongs to another node of the site.
-    pub(crate) fn check_for_loop(&self, headers: &HeaderMap, is_site_node: impl Fn(&str) -> bool) -> Result<(), Fault> {
+    pub fn check_for_loop(&self, headers: &HeaderMap, is_site_node: impl Fn(&str) -> bool) -> Result<(), Fault> {
         let loop_error = |detail: String| Err(Fault::new(Cause::ForwardingLoop { detail: detail.into() }));
         let via = headers.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(split_list_members);
         for (index, hop) in via.enumerate() {
@@ -124,7 +118,7 @@ fn cache_status_identifier(cache: &str) -> Cow<'_, str> {
 }
 
 /// Appends `via` to the `Via` header, merging all its values into one line.
-pub(crate) fn append_via(headers: &mut HeaderMap, via: &HeaderValue) {
+pub fn append_via(headers: &mut HeaderMap, via: &HeaderValue) {
     let others = headers.get_all(VIA).iter().chain([via]).filter_map(|value| value.to_str().ok());
     if let Ok(all) = HeaderValue::try_from(others.collect::<Vec<_>>().join(", ")) {
         headers.insert(VIA, all);
@@ -133,7 +127,7 @@ pub(crate) fn append_via(headers: &mut HeaderMap, via: &HeaderValue) {
 
 /// Returns only the `CDN-Loop` headers. These headers are forwarded for loop detection even when the client's other
 /// headers are dropped because one upstream request serves several clients.
-pub(crate) fn cdn_loop_headers(headers: &HeaderMap) -> HeaderMap {
+pub fn cdn_loop_headers(headers: &HeaderMap) -> HeaderMap {
     headers.get_all(CDN_LOOP).iter().map(|value| (CDN_LOOP, value.clone())).collect()
 }
 

@@ -1,12 +1,12 @@
 //! Describes what the repository metadata on a node says about one file. `copies.rs` decides from these facts.
 
 use http::header::LAST_MODIFIED;
+use imirror_base::os::clock::Timestamp;
 
 use super::FileVersion;
 use super::version::date_header;
-use crate::content::Url;
+use crate::Url;
 use crate::family::ExpectedChecksum;
-use crate::os::clock::Timestamp;
 
 /// The checksums that the retained generations of a repository list for one URL.
 #[derive(Debug, Clone, Default)]
@@ -63,7 +63,7 @@ mod tests {
     use http::HeaderMap;
 
     use super::*;
-    use crate::content::{Algorithm, Digest};
+    use crate::{Algorithm, Digest};
 
     #[test]
     fn copy_needs_proof_unless_its_digest_is_listed_or_it_may_be_a_later_build() {

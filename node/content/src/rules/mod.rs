@@ -53,7 +53,7 @@ pub mod supplier;
 mod variant;
 pub mod version;
 
-pub use age::{RequestResponseTimes, current_age, freshness_lifetime};
+pub use age::{RequestResponseTimes, current_age};
 pub use fetch_plan::{FetchConditions, FetchPlan, FetchPurpose};
 pub use provenance::Provenance;
 pub use request_headers::may_select_content;
@@ -62,9 +62,9 @@ pub use shared_request::{carries_credentials, is_conditional_or_partial, shareab
 pub use storing::{
     CachedResponseHead, NotCachedReason, check_storable, client_specific_headers, ensure_date_header,
     freshness_headers, headers_after_revalidation, headers_for_caching, invalidated_urls,
-    is_response_shareable_with_request, is_unsafe_method, merge_updated_headers,
+    is_response_shareable_with_request, merge_updated_headers,
 };
-pub use variant::{AddedVariant, VARIANTS_PER_URL_MAX, Variants, vary_header_names};
+pub use variant::{AddedVariant, Variants, vary_header_names};
 pub use version::FileVersion;
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ impl Outcome {
     }
 
     /// Returns the parameters for this node's entry in the `Cache-Status` header (RFC 9211 section 2).
-    pub fn cache_status_parameters(self) -> &'static str {
+    pub(crate) fn cache_status_parameters(self) -> &'static str {
         match self {
             Self::MemoryHit | Self::Hit => "hit",
             Self::PeerHit => "fwd=uri-miss",

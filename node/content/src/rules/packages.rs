@@ -9,6 +9,7 @@ use http::header::{
     PRAGMA, RANGE, SERVER,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
+use imirror_base::os::clock::Timestamp;
 
 use super::age::age_header;
 use super::build_files::{Form, names_web_page};
@@ -19,9 +20,8 @@ use super::storing::{
 };
 use super::variant::vary_members;
 use super::version::{add_etags, not_modified_confirms_cached_response};
-use crate::content::Url;
+use crate::Url;
 use crate::family::{self, ContentClass, ExpectedContent, RegistryPath};
-use crate::os::clock::Timestamp;
 
 /// The parts of a client's request that affect whether a cached copy can be served.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -150,7 +150,7 @@ fn headers_to_store(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Returns the response's explicit lifetime for a shared cache (RFC 9111 4.2.1), minus its age on arrival.
-pub fn remaining_explicit_lifetime(headers: &HeaderMap) -> Option<Duration> {
+pub(crate) fn remaining_explicit_lifetime(headers: &HeaderMap) -> Option<Duration> {
     let directives = Directives::from_headers(headers);
     if directives.has("no-cache") {
         return None;

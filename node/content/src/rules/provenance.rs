@@ -1,6 +1,6 @@
 //! Describes who can have chosen the bytes of a download that no digest has confirmed yet.
 
-use crate::content::{Url, is_same_origin};
+use crate::{Url, is_same_origin};
 
 /// Where the unverified bytes of a download come from, from the most to the least trusted source.
 #[derive(Debug, Clone, PartialEq, Eq)]

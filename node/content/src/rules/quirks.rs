@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use http::header::{CONTENT_RANGE, HeaderValue, TRANSFER_ENCODING};
 use http::{HeaderMap, Method};
 
-use crate::content::Url;
+use crate::Url;
 
 /// Maximum number of parent directories that `urls_in_parent_dirs` tries.
 const PARENT_LEVELS_TRIED_MAX: usize = 4;
@@ -36,7 +36,7 @@ pub fn is_placeholder_date(modified: SystemTime) -> bool {
 
 /// Returns the `Content-Range` value without its unit, parsed as leniently as curl does. Some small servers send
 /// `bytes=0-4/9`, `bytes: 0-4/9` or no unit.
-pub fn content_range_without_unit(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn content_range_without_unit(headers: &HeaderMap) -> Option<&str> {
     let text = headers.get(CONTENT_RANGE)?.to_str().ok()?.trim();
     let has_unit = text.get(..5).is_some_and(|unit| unit.eq_ignore_ascii_case("bytes"));
     Some(if has_unit { text[5..].trim_start_matches([' ', ':', '=']) } else { text })

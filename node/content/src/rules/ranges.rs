@@ -41,7 +41,7 @@ pub fn partial_length(request: &HeaderMap, content: &HeaderMap, total: Option<u6
 }
 
 /// Parses a `Range` header for content of `length` bytes.
-pub fn parse_range_header(header: &str, length: u64) -> RequestedRanges {
+pub(crate) fn parse_range_header(header: &str, length: u64) -> RequestedRanges {
     let Some(set) = header.trim().strip_prefix("bytes=") else { return RequestedRanges::Whole };
     let mut ranges = Vec::new();
     for spec in set.split(',').map(str::trim).filter(|spec| !spec.is_empty()) {

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use super::cross_server::{self, UnverifiedDownload};
 use super::{CachedResponseHead, Provenance};
-use crate::content::{Url, is_same_origin};
 use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
+use crate::{Url, is_same_origin};
 
 /// A client that is about to read a download.
 #[derive(Debug, Clone, Copy)]
@@ -89,9 +89,9 @@ fn should_hold_back(provenance: &Provenance, expected: &ExpectedContent) -> bool
 mod tests {
     use super::Provenance::{OtherServer, OwnServer, TrustedCopy, UntrustedCopy};
     use super::*;
-    use crate::content::{Algorithm, Digest};
     use crate::family::{ExpectedChecksum, VersionSelector};
     use crate::rules::header_map;
+    use crate::{Algorithm, Digest};
 
     #[test]
     fn protections_follow_from_the_reader_and_the_download() {

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, DATE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
 use http::{HeaderMap, HeaderValue, StatusCode};
+use imirror_base::fault::{Cause, Fault};
 
 use super::quirks;
 use super::version::{FileVersion, date_header};
-use crate::fault::{Cause, Fault};
 
 /// How many already downloaded bytes are fetched again when a download resumes from another mirror. They are compared
 /// to check that the mirror has the same file.
-pub const RESUME_OVERLAP_BYTES: u64 = 64 * 1024;
+pub(crate) const RESUME_OVERLAP_BYTES: u64 = 64 * 1024;
 
 /// A request for the missing part of a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -218,7 +218,7 @@ mod tests {
     use http::header::HeaderName;
 
     use super::*;
-    use crate::content::Digest;
+    use crate::Digest;
 
     fn header_map(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (n.parse::<HeaderName>().unwrap(), HeaderValue::from_static(v))).collect()

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use http::header::{CACHE_CONTROL, PRAGMA};
 use http::{HeaderMap, StatusCode};
+use imirror_base::os::clock::Timestamp;
 
 use super::age::{current_age, freshness_lifetime};
 use super::cache_control::Directives;
 use super::copies::Permit;
 use super::storing::CachedResponseHead;
-use crate::content::Url;
+use crate::Url;
 use crate::family::classify_url;
-use crate::os::clock::Timestamp;
 
 /// How long past its expiry a response can be served while upstream is unreachable, unless `stale-if-error` sets a
 /// limit.

@@ -6,12 +6,12 @@ use http::header::{
     ETAG, EXPIRES, HeaderName, LAST_MODIFIED, LOCATION, SET_COOKIE, VARY,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_base::os::clock::Timestamp;
 
 use super::age::{RequestResponseTimes, explicit_lifetime, initial_age, is_heuristically_cacheable};
 use super::cache_control::Directives;
 use super::version;
-use crate::content::Url;
-use crate::os::clock::Timestamp;
+use crate::Url;
 
 /// The status and upstream headers that are cached with a response body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -180,7 +180,7 @@ pub(super) fn is_end_to_end_header(name: &HeaderName) -> bool {
 }
 
 /// Returns whether `method` can modify the resource. Unknown methods count as unsafe.
-pub fn is_unsafe_method(method: &Method) -> bool {
+pub(crate) fn is_unsafe_method(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
 }
 

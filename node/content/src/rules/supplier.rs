@@ -5,7 +5,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::content::Url;
+use crate::Url;
 
 /// The header that holds a hash of the file's URL on the supplier. It is not sent to clients.
 pub const SUPPLIER_HEADER: HeaderName = HeaderName::from_static("imirror-supplier");

@@ -5,13 +5,13 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::cache_control::split_list_members;
 use super::storing::CachedResponseHead;
-use crate::content::{KeyHash, Url};
+use crate::{KeyHash, Url};
 
 /// Maximum number of header names in `Vary`. A longer list is treated like `*`.
 const VARY_HEADER_NAMES_MAX: usize = 16;
 
 /// Maximum number of variants cached for one URL.
-pub const VARIANTS_PER_URL_MAX: usize = 16;
+pub(crate) const VARIANTS_PER_URL_MAX: usize = 16;
 
 /// Returns the members of all `Vary` headers, without validating them.
 pub(super) fn vary_members(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {

@@ -6,7 +6,7 @@ use http::header::{DATE, ETAG, HeaderName, IF_MODIFIED_SINCE, IF_NONE_MATCH, LAS
 use http::{HeaderMap, HeaderValue};
 
 use super::quirks::is_placeholder_date;
-use crate::content::Digest;
+use crate::Digest;
 
 /// The information that identifies one version of a file.
 #[derive(Debug, Clone, Copy)]
@@ -141,12 +141,12 @@ pub fn not_modified_confirms_cached_response(stored: &HeaderMap, headers: &Heade
 }
 
 /// Compares entity tags strongly: they must be identical and not weak (RFC 9110 8.8.3.2).
-pub fn etags_match_strongly(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn etags_match_strongly(a: &[u8], b: &[u8]) -> bool {
     a == b && is_quoted_etag(a)
 }
 
 /// Compares entity tags weakly, ignoring any `W/` prefix (RFC 9110 8.8.3.2).
-pub fn etags_match_weakly(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn etags_match_weakly(a: &[u8], b: &[u8]) -> bool {
     let opaque = |tag: &'_ [u8]| tag.strip_prefix(b"W/").unwrap_or(tag).to_vec();
     let a = opaque(a);
     let b = opaque(b);

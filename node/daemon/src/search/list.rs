@@ -9,19 +9,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_cluster::queries::PeerQuery;
+use imirror_content::KeyHash;
+use imirror_content::family::SearchPattern;
+use imirror_content::rules::build_files::RecordedStatus;
 use imirror_protocol::MemberStatus;
+use imirror_store::{EntrySummary, run_blocking};
+use imirror_telemetry::status::{Audience, FileListQuery, FileListing, FileSortOrder};
 use tokio::time::Instant;
 
 use super::FileSearch;
 use super::scan::run_exclusive_scan;
-use crate::cluster::queries::PeerQuery;
-use crate::content::KeyHash;
-use crate::family::SearchPattern;
-use crate::fault::Fault;
-use crate::rules::build_files::RecordedStatus;
 use crate::statistics::member_name;
-use crate::store::{EntrySummary, run_blocking};
-use crate::telemetry::status::{Audience, FileListQuery, FileListing, FileSortOrder};
 use selection::{
     HitsAndLastUse, NodeSearchResult, TopNFilesCollector, merge_node_search_results, with_site_wide_hit_counts,
 };

@@ -1,16 +1,17 @@
 //! Implements `imirror lookup`, which reports the cache state of one URL.
 
+use imirror_base::config::NonRepositoryContentPolicy;
+use imirror_base::fault::Fault;
+use imirror_content::family::package_name_with_arch;
+use imirror_content::repository::Standing;
+use imirror_content::rules::build_files::{Form, without_own_labels};
+use imirror_content::{KeyHash, Url};
+use imirror_proxy::spelling::common_spellings;
+use imirror_store::CacheEntry;
+use imirror_telemetry::redaction::RedactSecrets;
+use imirror_telemetry::status::{self, Audience, StoredObject, UrlLookupResult};
+
 use super::FileSearch;
-use crate::config::NonRepositoryContentPolicy;
-use crate::content::{KeyHash, Url};
-use crate::family::package_name_with_arch;
-use crate::fault::Fault;
-use crate::proxy::spelling::common_spellings;
-use crate::repository::Standing;
-use crate::rules::build_files::{Form, without_own_labels};
-use crate::store::CacheEntry;
-use crate::telemetry::redaction::RedactSecrets;
-use crate::telemetry::status::{self, Audience, StoredObject, UrlLookupResult};
 
 impl FileSearch {
     /// Reports which nodes have cached `url`, and how the next request for it would be served. If the file is cached
@@ -71,7 +72,7 @@ impl FileSearch {
         UrlLookupResult {
             url: without_own_labels(url.as_str()).to_owned(),
             key: resolved.key.to_string(),
-            class: crate::rules::outcome::RequestedContentKind::from(classified.class).label().into(),
+            class: imirror_content::rules::outcome::RequestedContentKind::from(classified.class).label().into(),
             stored,
             copies_elsewhere: self.count_peers_with_file(&resolved.key),
             nodes,

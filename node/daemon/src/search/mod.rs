@@ -2,7 +2,7 @@
 //! same views in the web UI.
 //!
 //! `family/display_name.rs` derives readable package and image names from URLs. `family/name_pattern.rs` matches URLs
-//! against the name that the user has typed. `why/local.rs` and `proxy/privacy.rs` decide which requests a visitor can
+//! against the name that the user has typed. `why/local.rs` and `proxy/src/privacy.rs` decide which requests a visitor can
 //! see.
 
 mod list;
@@ -16,19 +16,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::config;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Clock;
+use imirror_cluster::site::Site;
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_fetch::{ActiveDownloads, NodeHandles};
+use imirror_proxy::Proxy;
+use imirror_store::Store;
+use imirror_telemetry::Telemetry;
+use imirror_telemetry::status::Audience;
+use imirror_upstream::HostLimits;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
-use crate::cluster::site::Site;
-use crate::config;
-use crate::fault::{Cause, Fault};
-use crate::fetch::{ActiveDownloads, NodeHandles};
-use crate::os::clock::Clock;
-use crate::proxy::Proxy;
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::store::Store;
-use crate::telemetry::Telemetry;
-use crate::telemetry::status::Audience;
-use crate::upstream::HostLimits;
 use list::RecentIndexScans;
 use sizes::SizeScan;
 

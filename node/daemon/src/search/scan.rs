@@ -2,10 +2,9 @@
 
 use std::sync::{Arc, Weak};
 
+use imirror_base::fault::Fault;
+use imirror_store::run_blocking;
 use tokio::sync::OwnedMutexGuard;
-
-use crate::fault::Fault;
-use crate::store::run_blocking;
 
 /// Tells a running scan whether anybody is still waiting for its result.
 pub(super) struct Requester(Weak<()>);

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_cluster::queries::PeerQuery;
+use imirror_store::EntrySummary;
+use imirror_telemetry::status::Audience;
 use tokio::time::Instant;
 
 use super::FileSearch;
 use super::scan::run_exclusive_scan;
-use crate::cluster::queries::PeerQuery;
-use crate::fault::Fault;
-use crate::store::EntrySummary;
-use crate::telemetry::status::Audience;
 
 const MEASURED_REPOSITORIES_MAX: usize = 200;
 const PEER_SCAN_TIMEOUT: Duration = Duration::from_secs(3);

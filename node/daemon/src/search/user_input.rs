@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 
 use http::{HeaderMap, Method, Uri};
+use imirror_base::fault::Fault;
+use imirror_base::os::net;
 use imirror_common::privacy::redact_login;
+use imirror_content::{BadUrl, Url};
+use imirror_proxy::target::{ParsedTarget, parse_target, unknown_path_error};
+use imirror_telemetry::text::quote_for_shell;
 
 use super::FileSearch;
-use crate::content::{BadUrl, Url};
-use crate::fault::Fault;
-use crate::os::net;
-use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
-use crate::telemetry::text::quote_for_shell;
 
 impl FileSearch {
     /// Parses a URL that an administrator entered, and returns the upstream URL that it refers to. For example,

@@ -5,18 +5,18 @@ mod local;
 
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_cluster::queries::PeerQuery;
 use imirror_common::privacy::redact_login;
+use imirror_content::family::{SearchPattern, display_name};
+use imirror_proxy::spelling::canonical_spelling;
+use imirror_telemetry::redaction::RedactSecrets;
+use imirror_telemetry::status::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 use serde::{Deserialize, Serialize};
 
 use super::FileSearch;
 use super::scan::run_exclusive_scan;
-use crate::cluster::queries::PeerQuery;
-use crate::family::{SearchPattern, display_name};
-use crate::fault::Fault;
-use crate::proxy::spelling::canonical_spelling;
 use crate::statistics::member_name;
-use crate::telemetry::redaction::RedactSecrets;
-use crate::telemetry::status::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 use local::{LocalSearch, SearchTarget};
 
 /// The maximum number of files that `imirror why` describes in full. Further matching files are only counted.
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn cached_file_comes_before_its_url_at_a_dead_mirror_but_not_before_a_newer_file() {
         let file = |(url, nodes): (&str, usize)| {
-            let now = crate::telemetry::status::UrlLookupResult {
+            let now = imirror_telemetry::status::UrlLookupResult {
                 url: format!("http://{url}.rpm"),
                 nodes: vec!["lab2".into(); nodes],
                 ..Default::default()
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn peer_results_are_merged_by_url_and_sorted() {
         let request = |at, client: &str| LoggedRequest {
-            at: crate::os::clock::Timestamp(at),
+            at: imirror_base::os::clock::Timestamp(at),
             client: client.into(),
             url: String::new(),
             status: 200,

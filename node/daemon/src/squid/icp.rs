@@ -67,7 +67,7 @@ impl IcpResponse {
     }
 
     /// Returns the metric label for this result.
-    pub fn label(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Hit => "hit",
             Self::Miss => "miss",
@@ -79,10 +79,8 @@ impl IcpResponse {
 }
 
 impl DropReason {
-    pub const ALL: [Self; 4] = [Self::TooLong, Self::Version, Self::Opcode, Self::Malformed];
-
     /// Returns the metric label for this reason.
-    pub fn label(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             Self::TooLong => "too-long",
             Self::Version => "version",

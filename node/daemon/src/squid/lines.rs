@@ -12,7 +12,7 @@
 use std::net::IpAddr;
 
 /// Maximum length of a request line from Squid, in bytes. Squid never sends lines this long.
-pub const LINE_BYTES_MAX: usize = 32 * 1024;
+pub(crate) const LINE_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum number of digits in the channel number that Squid puts at the start of a helper request.
 const CHANNEL_ID_DIGITS_MAX: usize = 20;

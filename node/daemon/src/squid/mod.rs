@@ -3,19 +3,18 @@
 
 pub mod icp;
 pub mod lines;
-pub mod responder;
+pub(crate) mod responder;
 pub mod rewrite;
 pub mod snippet;
 mod socket;
-pub mod store_id;
+pub(crate) mod store_id;
 pub mod watch;
 
 use http::Method;
-
-use crate::content::Url;
-use crate::repository::KnownRepositories;
-use crate::rules::access::{AccessRequest, Admitted, Route};
-use crate::upstream::Routes;
+use imirror_content::Url;
+use imirror_content::repository::KnownRepositories;
+use imirror_content::rules::access::{AccessRequest, Admitted, Route};
+use imirror_upstream::Routes;
 
 /// Returns an admission if the access rules would let Squid download `url` from this node.
 fn admit(routes: &Routes, repos: &KnownRepositories, url: &Url) -> Option<Admitted> {

@@ -6,21 +6,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::config::{self, NonRepositoryContentPolicy};
+use imirror_base::os::{net, tasks};
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_proxy::Proxy;
+use imirror_snapshots::RepositorySnapshots;
+use imirror_telemetry::Telemetry;
+use imirror_upstream::Routes;
 use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, watch};
 
 use super::icp::{self, IcpResponse};
 use super::socket::{QuerySender, RECEIVE_BUFFER_BYTES, SameAddressReplySocket};
-use crate::config::{self, NonRepositoryContentPolicy};
-use crate::content::Url;
-use crate::family::classify_url;
-use crate::os::{net, tasks};
-use crate::proxy::Proxy;
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules::packages::RequestDirectives;
-use crate::snapshots::RepositorySnapshots;
-use crate::telemetry::Telemetry;
-use crate::upstream::Routes;
 
 /// Maximum number of concurrent cache lookups for ICP queries. Further queries immediately get
 /// `IcpResponse::MissNoFetch`.
@@ -34,7 +34,7 @@ const CACHE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 
 /// The ICP server, which tells Squid whether this node or one of its peers has a URL cached.
-pub struct IcpResponder {
+pub(crate) struct IcpResponder {
     pub proxy: Proxy,
     pub snapshots: RepositorySnapshots,
     pub routes: Arc<Routes>,
@@ -52,7 +52,7 @@ pub struct IcpResponder {
 ///
 /// # Errors
 /// Fails if the address is in use or does not belong to this machine.
-pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+pub(crate) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let (socket, _) = net::bind_udp(address, SOCKET_BUFFER_BYTES)?;
     socket.set_nonblocking(true)?;
     UdpSocket::from_std(socket)
@@ -60,7 +60,7 @@ pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
 
 impl IcpResponder {
     /// Responds to queries until `stop` becomes true.
-    pub async fn serve(self: Arc<Self>, socket: UdpSocket, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn serve(self: Arc<Self>, socket: UdpSocket, mut stop: watch::Receiver<bool>) {
         let socket = match SameAddressReplySocket::new(socket) {
             Ok(socket) => Arc::new(socket),
             Err(error) => {

@@ -3,11 +3,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use imirror_content::Url;
+use imirror_content::family::classify_url;
 use quick_cache::sync::Cache;
 
 use super::lines::ParsedHelperRequest;
-use crate::content::Url;
-use crate::family::classify_url;
 
 /// Maximum number of clients that are remembered as using Squid as their proxy, and that therefore get URL rewrites
 /// instead of redirects. A client that is evicted from the table gets one more redirect, and is then detected again.
@@ -102,7 +102,7 @@ fn url_via_node(node: &str, url: &Url) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::target::{ParsedTarget, parse_target};
+    use imirror_proxy::target::{ParsedTarget, parse_target};
     use std::collections::BTreeSet;
 
     fn example_targets(addresses: &[&str]) -> RewriteTargets {

@@ -3,17 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use imirror_base::config::ClientAddressForwarding;
+use imirror_content::Url;
+use imirror_content::family::Family;
+use imirror_telemetry::Status;
 use serde::Serialize;
-
-use crate::config::ClientAddressForwarding;
-use crate::content::Url;
-use crate::family::Family;
-use crate::telemetry::Status;
 
 /// Returns POSIX extended regular expressions for the URLs that package managers request. The expressions apply to the
 /// percent-decoded path and query. They match every URL that a node classifies as a package or repository metadata, and
 /// almost no other URL.
-pub fn repository_url_patterns() -> impl Iterator<Item = &'static str> {
+pub(crate) fn repository_url_patterns() -> impl Iterator<Item = &'static str> {
     Family::ALL.iter().flat_map(|family| family.squid_url_patterns()).copied()
 }
 
@@ -99,14 +98,14 @@ pub fn generate_snippet(status: &Status, options: SnippetOptions) -> Result<Snip
     Ok(Snippet { nodes, hosts, text })
 }
 
-fn cache_peer(member: &crate::telemetry::status::SiteMemberStatus) -> Option<CachePeer> {
+fn cache_peer(member: &imirror_telemetry::status::SiteMemberStatus) -> Option<CachePeer> {
     let address = member.address.parse().ok()?;
     Some(CachePeer { peer_name: format!("imirror-{}", member.id), name: member.name.clone(), address })
 }
 
 /// Returns the sorted host names of all known repositories.
 fn repository_hosts(status: &Status) -> Vec<String> {
-    let urls_of_repo = |repo: &crate::telemetry::status::RepositoryStatus| {
+    let urls_of_repo = |repo: &imirror_telemetry::status::RepositoryStatus| {
         let metadata_urls = repo.roots.iter().map(|it| it.url.clone());
         let all: Vec<String> =
             repo.upstreams.iter().cloned().chain(metadata_urls).chain(repo.metalink.clone()).collect();
@@ -252,7 +251,7 @@ fn cache_peer_access_rules(match_mode: RequestMatchMode) -> [String; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::fixtures::sample_urls_with_classes;
+    use imirror_content::family::fixtures::sample_urls_with_classes;
 
     const DEFAULT_OPTIONS: SnippetOptions = SnippetOptions {
         kind: NodeRoleInSquid::Carp,
@@ -311,7 +310,7 @@ mod tests {
     fn example_site_status() -> Status {
         let mut status = Status::example();
         let first = status.site.nodes[0].clone();
-        let other = |name: &str, id: &str, address: &str, state: &str| crate::telemetry::status::SiteMemberStatus {
+        let other = |name: &str, id: &str, address: &str, state: &str| imirror_telemetry::status::SiteMemberStatus {
             name: name.into(),
             id: id.into(),
             address: address.into(),

@@ -6,14 +6,13 @@
 //! for each mirror.
 
 use http::{HeaderMap, Method};
+use imirror_base::os::tasks;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
+use imirror_proxy::{ClientRequest, Proxy};
+use imirror_upstream::{Requester, Routes};
 use tokio::sync::Semaphore;
-
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url};
-use crate::os::tasks;
-use crate::proxy::{ClientRequest, Proxy};
-use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::upstream::{Requester, Routes};
 
 /// The prefix of digest-based store IDs. The host cannot exist (RFC 2606 section 2), so these IDs never collide with
 /// real URLs.
@@ -25,7 +24,7 @@ static BACKGROUND_FETCHES: Semaphore = Semaphore::const_new(64);
 
 /// Fetches, in the background, the metadata that a Squid client is requesting. The node needs the checksums in that
 /// metadata to give identical packages on different mirrors the same store ID.
-pub fn fetch_metadata_in_background(proxy: &Proxy, routes: &Routes, repos: &KnownRepositories, url: &Url) {
+pub(crate) fn fetch_metadata_in_background(proxy: &Proxy, routes: &Routes, repos: &KnownRepositories, url: &Url) {
     if !matches!(classify_url(url).class, ContentClass::MutableMetadata | ContentClass::ImmutableMetadata) {
         return;
     }
@@ -54,7 +53,7 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, routes: &Routes, repos: &Know
 }
 
 /// Returns the store ID for `url`, or `None` if Squid should use the URL itself.
-pub fn store_id(repos: &KnownRepositories, generations: &MetadataGenerations, url: &Url) -> Option<String> {
+pub(crate) fn store_id(repos: &KnownRepositories, generations: &MetadataGenerations, url: &Url) -> Option<String> {
     let key = repos.resolve(url).key;
     let classified = classify_url(&key);
     if !matches!(classified.class, ContentClass::Package | ContentClass::ImmutableMetadata)
@@ -73,7 +72,7 @@ pub fn store_id(repos: &KnownRepositories, generations: &MetadataGenerations, ur
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Repo;
+    use imirror_base::config::Repo;
     use std::collections::BTreeMap;
 
     const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";

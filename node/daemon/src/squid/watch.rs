@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::os::clock::Timestamp;
+use imirror_base::os::clock::Timestamp;
 
 /// The next step in keeping Squid's configuration snippet up to date.
 #[derive(Debug, Clone, PartialEq, Eq)]

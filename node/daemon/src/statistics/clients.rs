@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use imirror_cluster::queries::{PEER_REPORT_BYTES_MAX, PeerQuery, PeerQueryError};
 use imirror_protocol::NodeId;
+use imirror_telemetry::status::{ClientActivity, ClientStatistics, RemovedClient, Status};
+use imirror_telemetry::{KNOWN_CLIENTS_MAX, STATUS_CLIENTS_MAX};
 use tokio::time::Instant;
 
 use super::{SiteStatistics, member_name};
-use crate::cluster::queries::{PEER_REPORT_BYTES_MAX, PeerQuery, PeerQueryError};
-use crate::telemetry::status::{ClientActivity, ClientStatistics, RemovedClient, Status};
-use crate::telemetry::{KNOWN_CLIENTS_MAX, STATUS_CLIENTS_MAX};
 
 /// The number of clients in one response to [`PeerQuery::Clients`]. A response is limited to 1 MiB, and a client takes
 /// at most about 450 bytes without the report of its repositories.

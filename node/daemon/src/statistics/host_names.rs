@@ -7,12 +7,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_telemetry::status::Status;
+use imirror_telemetry::text::is_displayable_host_name;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-
-use crate::telemetry::status::Status;
-use crate::telemetry::text::is_displayable_host_name;
 
 /// How long the result of a reverse DNS lookup is cached, even if it found no host name.
 const HOST_NAME_TTL: Duration = Duration::from_secs(1800);

@@ -2,13 +2,13 @@
 //! peers. This module exchanges them with the peers, and saves them in the state directory.
 //!
 //! `reports.rs` requests a status report from each peer while somebody is viewing the site's status.
-//! `cluster/queries.rs` lists all such queries between nodes. A node declines any query that it does not recognise.
+//! `cluster/src/queries.rs` lists all such queries between nodes. A node declines any query that it does not recognise.
 //!
 //! `records.rs` keeps the records that are needed to show a peer while that peer is down. These records are the peer's
-//! entry in the list of all nodes (`cluster/roster.rs`) and a copy of its statistics (`telemetry/history/archive.rs`).
+//! entry in the list of all nodes (`cluster/src/roster.rs`) and a copy of its statistics (`telemetry/src/history/archive.rs`).
 //!
 //! A status report has only a node's most recent clients, so `clients.rs` requests the others for the list of clients,
-//! and `telemetry/status/client_list.rs` searches that list.
+//! and `telemetry/src/status/client_list.rs` searches that list.
 
 mod clients;
 mod host_names;
@@ -23,22 +23,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use imirror_protocol::NodeId;
-use parking_lot::Mutex;
-use tokio::task::JoinError;
-
-use crate::cluster::queries::{RosterAndStatisticsMessage, StatusReportResponse};
-use crate::cluster::site::Site;
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::telemetry::Telemetry;
-use crate::telemetry::history::TotalsByNode;
-use crate::telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart, TwinEncounter, TwinOutcome};
 pub(crate) use host_names::ClientHostNames;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_cluster::queries::{RosterAndStatisticsMessage, StatusReportResponse};
+use imirror_cluster::site::Site;
+use imirror_protocol::NodeId;
+use imirror_telemetry::Telemetry;
+use imirror_telemetry::history::TotalsByNode;
+use imirror_telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart, TwinEncounter, TwinOutcome};
+use parking_lot::Mutex;
 use recorder::TrafficRecorder;
 use records::{ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
 use reports::{PEER_STATUS_REPORT_TIMEOUT, PeerStatusReports};
 pub(crate) use site_status::member_name;
+use tokio::task::JoinError;
 
 /// The number of traffic samples after which the statistics by package, client and server are saved, if they have
 /// changed.
@@ -214,8 +213,8 @@ impl SiteStatistics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::clock::Timestamp;
-    use crate::telemetry::history::TrafficTotals;
+    use imirror_base::os::clock::Timestamp;
+    use imirror_telemetry::history::TrafficTotals;
 
     #[tokio::test]
     async fn totals_that_a_peer_reports_by_two_routes_count_once_and_survive_a_restart() {
@@ -260,7 +259,7 @@ mod tests {
             files
         };
         assert!(!files_written_in_ten_minutes().await.contains(&dir.path().join("names")));
-        site.count_served_package(&"hello".into(), &crate::content::KeyHash([1; 16]));
+        site.count_served_package(&"hello".into(), &imirror_content::KeyHash([1; 16]));
         assert!(files_written_in_ten_minutes().await.contains(&dir.path().join("names")));
         assert_eq!(files_written_in_ten_minutes().await, Vec::<PathBuf>::new());
     }

@@ -3,15 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
-use crate::os::clock::Timestamp;
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
-use crate::telemetry::history::{
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
+use imirror_telemetry::history::{
     HistoryChanges, HistoryFile, SiteTrafficTotals, TotalsByNode, TrafficHistory, TrafficTotals,
 };
-use crate::telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart};
+use imirror_telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart};
+use parking_lot::Mutex;
 
 /// This node's traffic history and the traffic totals of all nodes in the site, together with the files in which both
 /// are saved.

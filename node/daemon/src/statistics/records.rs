@@ -6,7 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
+use imirror_cluster::queries::{NodeStatistics, PeerQuery, RosterAndStatisticsMessage};
+use imirror_cluster::roster::{NodeProfile, Roster, RosterUpdate};
 use imirror_protocol::NodeId;
+use imirror_telemetry::history::TrafficTotals;
+use imirror_telemetry::status::{DownNode, RemovedNode};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -14,14 +22,6 @@ use serde::{Deserialize, Serialize};
 use super::site_status::{member_address_for_clients, member_name};
 use super::state_file::read_state_file;
 use super::{PeerReport, SiteStatistics};
-use crate::cluster::queries::{NodeStatistics, PeerQuery, RosterAndStatisticsMessage};
-use crate::cluster::roster::{NodeProfile, Roster, RosterUpdate};
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
-use crate::telemetry::history::TrafficTotals;
-use crate::telemetry::status::{DownNode, RemovedNode};
 
 /// How long to wait for peers when sending them the list of known nodes and the statistics outside the periodic
 /// exchange: before this node shuts down, or after `imirror nodes remove`.

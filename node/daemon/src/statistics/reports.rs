@@ -4,17 +4,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::entropy;
+use imirror_cluster::queries::{PeerQuery, StatusReportResponse};
 use imirror_protocol::{MemberStatus, NodeId};
+use imirror_telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficRateSeries, TrafficTotals, start_of_local_hour};
+use imirror_telemetry::status::PeerStatusReport;
 use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::{PeerReport, SiteStatistics};
-use crate::cluster::queries::{PeerQuery, StatusReportResponse};
-use crate::os::clock::Timestamp;
-use crate::os::entropy;
-use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficRateSeries, TrafficTotals, start_of_local_hour};
-use crate::telemetry::status::PeerStatusReport;
 
 /// How long a status request waits for reports from peers.
 pub(super) const PEER_STATUS_REPORT_TIMEOUT: Duration = Duration::from_millis(400);

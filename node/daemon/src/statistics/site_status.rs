@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use imirror_protocol::{MemberStatus, NodeId};
-
-use super::SiteStatistics;
-use crate::store::StoreUsage;
-use crate::telemetry::status::{
+use imirror_store::StoreUsage;
+use imirror_telemetry::status::{
     ClientStatistics, ClientWithLastNode, DownNode, NodeOfOtherSite, NodeVersionAndNetwork, SiteMemberStatus,
     SiteStatus, UpstreamServerTraffic,
 };
+
+use super::SiteStatistics;
 
 /// Returns a node's name, or its ID if it has not announced a name yet.
 pub(crate) fn member_name(member: &MemberStatus) -> String {

@@ -3,16 +3,16 @@
 
 use std::io;
 
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
+use imirror_content::KeyHash;
 use imirror_protocol::NodeId;
+use imirror_telemetry::RepositorySavings;
+use imirror_telemetry::status::UpstreamServerTraffic;
 use serde::{Deserialize, Serialize};
 
 use super::SiteStatistics;
 use super::state_file::read_state_file;
-use crate::content::KeyHash;
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
-use crate::telemetry::RepositorySavings;
-use crate::telemetry::status::UpstreamServerTraffic;
 
 /// The names of the statistics files in the state directory.
 const PACKAGE_POPULARITY_FILE: &str = "names";

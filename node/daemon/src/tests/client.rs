@@ -11,13 +11,13 @@ use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use imirror_base::os::tasks;
 use tokio::io::DuplexStream;
 use tokio::time::{Instant, sleep};
 
 use super::network::SimulatedNetwork;
 use super::node::node_address;
 use super::scenario::{Client, Route};
-use crate::os::tasks;
 
 /// What a client has received.
 #[derive(Default, Clone)]

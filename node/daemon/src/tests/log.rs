@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use imirror_base::os::clock::Clock;
+use imirror_base::os::simulation;
 use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level};
 use tracing_subscriber::Registry;
@@ -10,15 +12,12 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::layer::SubscriberExt;
 
-use crate::os::clock::Clock;
-use crate::os::simulation;
-
 /// Prints the current thread's events that match `TEST_LOG`, until the result is dropped.
 pub(super) fn enable_if_requested() -> Option<DefaultGuard> {
     let targets: Targets = std::env::var("TEST_LOG").ok()?.parse().unwrap();
     // The spans of these modules connect each task to its node.
     let targets =
-        targets.with_targets([("imirror::daemon::tests", Level::DEBUG), ("imirror::os::tasks", Level::DEBUG)]);
+        targets.with_targets([("imirror_daemon::tests", Level::DEBUG), ("imirror_base::os::tasks", Level::DEBUG)]);
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_test_writer().event_format(LineFormat);
     Some(tracing::subscriber::set_default(tracing_subscriber::registry().with(lines).with(targets)))
 }
@@ -39,7 +38,7 @@ impl FormatEvent<Registry, DefaultFields> for LineFormat {
                 write!(line, "{fields} ")?;
             }
         }
-        write!(line, "{}: ", event.metadata().target().trim_start_matches("imirror::"))?;
+        write!(line, "{}: ", event.metadata().target().trim_start_matches("imirror_"))?;
         context.format_fields(line.by_ref(), event)?;
         writeln!(line)
     }

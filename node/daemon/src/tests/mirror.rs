@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -16,8 +18,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::repository::{File, Repository, Version};
 use super::request_head::RequestHead;
 use super::uplink::{Uplink, transfer_time};
-use crate::os::clock::Clock;
-use crate::os::tasks;
 
 pub(super) const SOCKET_BUFFER_BYTES: usize = 256 * 1024;
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use imirror_base::os::simulation::Network;
 use parking_lot::Mutex;
 use quinn::AsyncUdpSocket;
 use tokio::io::DuplexStream;
@@ -15,7 +16,6 @@ use super::node::node_address;
 use super::repository::Version;
 use super::scenario::{Event, Scenario};
 use super::uplink::Uplink;
-use crate::os::simulation::Network;
 
 pub(super) struct SimulatedNetwork {
     pub(super) mirrors: [Arc<Mirror>; 2],

@@ -5,18 +5,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
+use imirror_base::config::{self, CommandLineOverrides, LoadedConfig, ProcessEnvironment};
+use imirror_base::os::{net, tasks};
+use imirror_cluster::identity::save_key_from_seed;
 use imirror_protocol::token::Token;
+use imirror_server::client::ClientService;
 use tempfile::TempDir;
 use tokio::io::{DuplexStream, duplex};
 use tracing::{Instrument, Span};
 
 use super::mirror::SOCKET_BUFFER_BYTES;
 use super::scenario::{Role, Route, Scenario};
-use crate::cluster::identity::save_key_from_seed;
-use crate::config::{self, CommandLineOverrides, LoadedConfig, ProcessEnvironment};
-use crate::daemon::{Components, join_site};
-use crate::os::{net, tasks};
-use crate::server::client::ClientService;
+use crate::{Components, join_site};
 
 pub(super) struct Node {
     components: Arc<Components>,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use http::StatusCode;
+use imirror_base::os::{simulation, tasks};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -17,7 +18,6 @@ use super::network::SimulatedNetwork;
 use super::node::Node;
 use super::repository::Version;
 use super::scenario::{Client, Event, Expectation, Scenario};
-use crate::os::{simulation, tasks};
 
 /// The time for the nodes to connect to each other, and later for the metadata to need another revalidation.
 const SETTLING_TIME: Duration = Duration::from_secs(3);

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_base::os::simulation;
 use imirror_common::hashing::sha256_hex;
 use parking_lot::Mutex;
-
-use crate::os::simulation;
 
 /// A package is several times as large as the tail that a node withholds until it has verified the digest.
 const PACKAGE_BYTES: usize = 400_000;

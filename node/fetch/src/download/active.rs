@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::ContentClass;
+use imirror_content::{Digest, KeyHash};
+use imirror_telemetry::status;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::Download;
 use super::slots::DownloadSlots;
-use crate::content::{Digest, KeyHash};
-use crate::family::ContentClass;
-use crate::os::clock::Timestamp;
-use crate::telemetry::status;
 
 /// Once a download of unknown length exceeds this many bytes, new requests no longer share it, because it may be an
 /// endless stream.
@@ -155,7 +155,7 @@ impl ActiveDownloads {
 
     /// Removes a download from the table of running downloads, so that its content is not cached and gets no new
     /// readers. Existing readers continue.
-    pub fn stop_caching_download(&self, key: &KeyHash) {
+    pub(crate) fn stop_caching_download(&self, key: &KeyHash) {
         let download = self.lock_running_downloads().remove(key);
         if let Some(download) = download {
             download.partial.discard_in_background();
@@ -164,7 +164,7 @@ impl ActiveDownloads {
 
     /// Calls [`Self::stop_caching_download`] for all downloads whose URL starts with `prefix`, so that their content is
     /// not cached.
-    pub fn stop_caching_url_prefix(&self, prefix: &str) {
+    pub(crate) fn stop_caching_url_prefix(&self, prefix: &str) {
         let has_prefix = |download: &Download| download.object_metadata().url.as_str().starts_with(prefix);
         let running =
             self.lock_running_downloads().iter().map(|(key, download)| (*key, download.clone())).collect::<Vec<_>>();
@@ -246,7 +246,7 @@ impl ActiveDownloads {
 
     /// Announces that this node is about to download `key`, from upstream or from a peer that is still downloading it.
     /// Peer requests for the key wait until the returned sender is dropped.
-    pub(crate) fn announce_upcoming_download(&self, key: KeyHash) -> watch::Sender<()> {
+    pub fn announce_upcoming_download(&self, key: KeyHash) -> watch::Sender<()> {
         let (announcement, receiver) = watch::channel(());
         let mut announcements = self.0.announcements.lock();
         // Cleaning up only before the map grows keeps the average cost constant.

@@ -5,24 +5,24 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use http::Method;
+use imirror_base::fault::{Cause, Fault};
+use imirror_cluster::source::PeerDownload;
+use imirror_cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
+use imirror_content::rules::copies::{Verdict, judge};
+use imirror_content::rules::outcome::SquidHierarchy;
+use imirror_content::rules::resume::{self, BodyPositionInFile};
+use imirror_content::rules::{FileVersion, Provenance};
+use imirror_content::{KeyHash, Url, is_same_origin};
 use imirror_protocol::NodeId;
 use imirror_protocol::download::{Body, Purpose, timeouts};
 use imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
+use imirror_store::{BlockHashes, ObjectId};
+use imirror_upstream::{Request, Requester, UpstreamResponse};
 use tokio::time::Instant;
 
 use super::Download;
 use super::continuation::{check_continuation, facts_of_offer, is_copy_of};
 use super::sources::Mirror;
-use crate::cluster::source::PeerDownload;
-use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
-use crate::content::{KeyHash, Url, is_same_origin};
-use crate::fault::{Cause, Fault};
-use crate::rules::copies::{Verdict, judge};
-use crate::rules::outcome::SquidHierarchy;
-use crate::rules::resume::{self, BodyPositionInFile};
-use crate::rules::{FileVersion, Provenance};
-use crate::store::{BlockHashes, ObjectId};
-use crate::upstream::{Request, Requester, UpstreamResponse};
 
 /// Maximum number of bytes that a rate-limited replication requests from a peer at once.
 const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;

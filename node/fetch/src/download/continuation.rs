@@ -1,15 +1,14 @@
 //! Decides whether a peer's offer can continue a running download, whose headers, length and digest are already fixed.
 
 use http::header::DATE;
-
-use crate::cluster::source::PeerObjectInfo;
-use crate::content::Url;
-use crate::os::clock::Timestamp;
-use crate::rules::copies::CopyFacts;
-use crate::rules::packages::is_plain_file;
-use crate::rules::version::{VersionOrder, date_header};
-use crate::rules::{FileVersion, Provenance};
-use crate::store::ObjectId;
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::source::PeerObjectInfo;
+use imirror_content::Url;
+use imirror_content::rules::copies::CopyFacts;
+use imirror_content::rules::packages::is_plain_file;
+use imirror_content::rules::version::{VersionOrder, date_header};
+use imirror_content::rules::{FileVersion, Provenance};
+use imirror_store::ObjectId;
 
 /// Checks whether `offer` can continue a download for `url`, which has `version` and possibly the hash `object`.
 /// Returns the provenance of the offered bytes.

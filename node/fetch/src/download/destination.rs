@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::family::ContentClass;
-use crate::fault::{Cause, ErrorSource, Fault};
-use crate::store::{NewObjectMetadata, PartialObject, Store, WritePurpose};
+use imirror_base::fault::{Cause, ErrorSource, Fault};
+use imirror_content::family::ContentClass;
+use imirror_store::{NewObjectMetadata, PartialObject, Store, WritePurpose};
 
 /// A peer's file that takes this percentage of the cache size, or more, must be requested twice before it may displace
 /// any other file.
@@ -92,7 +92,7 @@ impl Destination {
 }
 
 /// Returns whether the error means that the cache could not accept the content, rather than that the source failed.
-pub(crate) fn is_caching_failure(fault: &Fault) -> bool {
+pub fn is_caching_failure(fault: &Fault) -> bool {
     fault.error_source == ErrorSource::Disk || matches!(fault.cause, Cause::TooLarge { .. })
 }
 

@@ -6,6 +6,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::rate::RateLimiter;
+use imirror_cluster::site::Site;
+use imirror_content::rules::Provenance;
+use imirror_content::rules::cross_server::UnverifiedDownload;
+use imirror_content::rules::resume::BodyPositionInFile;
+use imirror_content::{Digest, Url};
+use imirror_store::{PartialObject, Store};
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{HostHealth, HostLimits, Routes, Timeouts, UpstreamClient, UpstreamResponse};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -18,17 +29,6 @@ use super::{
     ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, Ending, Suppliers, WITHHELD_TAIL_BYTES,
     is_caching_failure,
 };
-use crate::cluster::site::Site;
-use crate::content::{Digest, Url};
-use crate::fault::Fault;
-use crate::os::clock::Clock;
-use crate::os::rate::RateLimiter;
-use crate::rules::Provenance;
-use crate::rules::cross_server::UnverifiedDownload;
-use crate::rules::resume::BodyPositionInFile;
-use crate::store::{PartialObject, Store};
-use crate::telemetry::Telemetry;
-use crate::upstream::{HostHealth, HostLimits, Routes, Timeouts, UpstreamClient, UpstreamResponse};
 
 /// How long a download pauses after its first chunk, so that the chunk can be sent to the client first. The download
 /// runs on another thread, which may run on the same CPU. Without the pause, that thread's disk writes could more

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use imirror_cluster::site::Site;
+use imirror_content::KeyHash;
 use imirror_protocol::chains::Assignment;
 use imirror_protocol::download::{HeldLease, SearchStep, SiteRequest, SourceSearch, timeouts};
 use imirror_protocol::transfer::DelegatedDownload;
@@ -10,8 +12,6 @@ use imirror_protocol::{DownloadRoute, Key, NodeId};
 
 use super::Sources;
 use super::sources::{PeerStage, SiteResponse};
-use crate::cluster::site::Site;
-use crate::content::KeyHash;
 
 /// A peer that probably has the content, is downloading it, or will download it on request.
 #[derive(Clone)]

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use imirror_base::os::tasks;
+use imirror_content::family::ContentClass;
 use imirror_protocol::download::timeouts;
+use imirror_upstream::Requester;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Download;
 use super::unread::CHECK_INTERVAL;
-use crate::family::ContentClass;
-use crate::os::tasks;
-use crate::upstream::Requester;
 
 /// How long a download stays paused after a forwarded range, because the client usually requests another.
 const PAUSE_AFTER_RANGE: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ pub(super) struct ForwardedRanges {
 impl Download {
     /// Waits until the download has ended, or until a range for `requester` should be forwarded instead. A request that
     /// cannot be forwarded waits for the end.
-    pub(crate) async fn wait_for_range(self: &Arc<Self>, requester: &Requester, can_forward: bool) {
+    pub async fn wait_for_range(self: &Arc<Self>, requester: &Requester, can_forward: bool) {
         self.add_waiter(requester);
         // The time counts from the download's start, so that a client with many ranges waits only once.
         let mut deadline =
@@ -52,7 +52,7 @@ impl Download {
     }
 
     /// Records that the client of `requester` gets `bytes` of the file from its mirror.
-    pub(crate) fn record_forwarded_range(self: &Arc<Self>, requester: &Requester, bytes: u64) {
+    pub fn record_forwarded_range(self: &Arc<Self>, requester: &Requester, bytes: u64) {
         let ranges = &self.forwarded_ranges;
         let forwarded = ranges.bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
         let missing = self.total_len().unwrap_or(0).saturating_sub(self.partial.received_len());

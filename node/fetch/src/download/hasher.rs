@@ -3,12 +3,12 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use imirror_base::fault::Fault;
+use imirror_base::os::workers::WorkerPool;
+use imirror_store::{PartialObject, run_long_job};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Download;
-use crate::fault::Fault;
-use crate::os::workers::WorkerPool;
-use crate::store::{PartialObject, run_long_job};
 
 /// Content larger than this many bytes is hashed by a job of its own. For smaller content, the job costs more than it
 /// saves.

@@ -4,8 +4,9 @@
 //! download's source. If that source is silent or much slower, each of their clients leaves for an uncached stream. A
 //! pause of the whole uplink can therefore cost the rest of the file once for each such client.
 
+use imirror_content::Url;
+
 use super::Download;
-use crate::content::Url;
 
 /// Maximum number of later clients' mirrors for one download. The clients of further ones leave only if it fails.
 const LATER_MIRRORS_MAX: usize = 64;

@@ -16,7 +16,7 @@
 //!
 //! If no source delivers, the partial file is kept, and a later fetch resumes it if that fetch goes upstream. If a
 //! write fails, each reader continues with a stream. If no file can be created, a trusted peer's response becomes a
-//! stream, an untrusted peer's is dropped, and upstream's is returned for `proxy/pass.rs`.
+//! stream, an untrusted peer's is dropped, and upstream's is returned for `proxy/src/pass.rs`.
 
 mod active;
 mod connect;
@@ -59,40 +59,39 @@ use tokio::sync::Notify;
 pub use active::ActiveDownloads;
 pub use connect::DownloadSource;
 pub(crate) use continuation::{facts_of_offer, provenance_of};
-pub use destination::Destination;
-pub(crate) use destination::{PeerCopyFacts, is_caching_failure};
+pub(crate) use destination::PeerCopyFacts;
+pub use destination::{Destination, is_caching_failure};
 pub(crate) use engine::{DownloadEngine, EngineOptions, StartFailure};
 pub(crate) use first_peer::{PeerCandidate, PeerScope};
 pub use open::OpenedDownload;
-pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
-pub use parameters::{DownloadOptions, DownloadParameters};
+pub use parameters::DownloadParameters;
+pub(crate) use parameters::{CompletionCallback, DownloadOptions, WrongContentCallback};
 pub use reader::DownloadReader;
 pub use relay::{PeerReader, RELAY_PIECE_BYTES, RelayFailure};
 pub(crate) use slots::{DownloadSlot, DownloadSlots};
-pub(crate) use sources::PeerStage;
-pub use sources::Sources;
+pub(crate) use sources::{PeerStage, Sources};
 pub use throttle::PrefetchThrottle;
-pub(crate) use unread::ABANDONED_TRANSFER_TIME_MAX;
+pub use unread::ABANDONED_TRANSFER_TIME_MAX;
 
-use crate::cluster::site::DownloadLease;
-use crate::content::{KeyHash, Url};
-use crate::family::ContentClass;
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
-use crate::rules::copies::CopyFacts;
-use crate::rules::packages::is_plain_file;
-use crate::rules::{FileVersion, Provenance};
-use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, run_long_job};
-use crate::telemetry::status;
-use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
 use forwarded_ranges::ForwardedRanges;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::site::DownloadLease;
+use imirror_content::family::ContentClass;
+use imirror_content::rules::copies::CopyFacts;
+use imirror_content::rules::packages::is_plain_file;
+use imirror_content::rules::{FileVersion, Provenance};
+use imirror_content::{KeyHash, Url};
+use imirror_store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, run_long_job};
+use imirror_telemetry::status;
+use imirror_upstream::Requester;
 use later_mirrors::LaterMirrors;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content. Once a client has waited until the deadline, only
 /// the last byte is withheld, because the client would take a slow tail for silence.
-pub const WITHHELD_TAIL_BYTES: u64 = 64 * 1024;
+pub(crate) const WITHHELD_TAIL_BYTES: u64 = 64 * 1024;
 
 /// A download counts as too slow if it averages fewer bytes per second than this after `SLOW_DOWNLOAD_GRACE_PERIOD`.
 const DOWNLOAD_BYTES_PER_SECOND_MIN: u64 = 100;
@@ -237,7 +236,7 @@ impl Download {
     }
 
     /// Returns the mirror whose response has started the download, or else the one that it would ask first.
-    pub(crate) fn first_mirror(&self) -> Option<&Url> {
+    pub fn first_mirror(&self) -> Option<&Url> {
         self.sources.mirrors().first()
     }
 
@@ -257,7 +256,7 @@ impl Download {
     }
 
     /// Returns the kind and the name of the source for which the download's readers wait.
-    pub(crate) fn awaited_source(&self) -> (status::WaitCause, String) {
+    pub fn awaited_source(&self) -> (status::WaitCause, String) {
         let supplier = self.suppliers.lock().current.clone();
         let cause = if supplier.peer.is_none() {
             status::WaitCause::Upstream
@@ -360,7 +359,7 @@ impl Download {
     }
 
     /// Describes the download as a copy that a request may join.
-    pub(crate) fn facts(&self) -> CopyFacts<'_> {
+    pub fn facts(&self) -> CopyFacts<'_> {
         let metadata = self.object_metadata();
         let reconfirmed_at = *self.reconfirmed_at.lock();
         CopyFacts {
@@ -378,7 +377,7 @@ impl Download {
     }
 
     /// Returns the URL for which the unverified bytes were first requested, on this node or on a peer.
-    pub(crate) fn originally_requested_url(&self) -> Url {
+    pub fn originally_requested_url(&self) -> Url {
         self.suppliers.lock().provenance.other_server().unwrap_or(&self.object_metadata().url).clone()
     }
 
@@ -516,7 +515,7 @@ impl Download {
     }
 
     /// Waits until more bytes have arrived or the download has ended, and returns whether it is still incomplete.
-    pub(crate) async fn advances_without_ending(&self) -> bool {
+    pub async fn advances_without_ending(&self) -> bool {
         let before = self.partial.received_len();
         self.wait_until(|| {
             if self.has_all_bytes() || self.ending.get().is_some() {

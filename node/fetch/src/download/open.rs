@@ -3,12 +3,14 @@
 
 use std::sync::Arc;
 
+use imirror_base::os::tasks;
+use imirror_content::rules::reading::{
+    DownloadFacts, ReadPermission, ReaderDescription, ReaderProtections, permit_reading,
+};
+use imirror_content::rules::{CachedResponseHead, Provenance};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Destination, Download, DownloadReader, PeerReader};
-use crate::os::tasks;
-use crate::rules::reading::{DownloadFacts, ReadPermission, ReaderDescription, ReaderProtections, permit_reading};
-use crate::rules::{CachedResponseHead, Provenance};
 
 /// Everything that one client may get from a download.
 pub struct OpenedDownload {
@@ -30,7 +32,7 @@ impl Download {
     }
 
     /// Returns whether [`Self::open`] would succeed now, so that a fetch can look for another download in time.
-    pub(crate) fn admits(&self, client: ReaderDescription<'_>) -> bool {
+    pub fn admits(&self, client: ReaderDescription<'_>) -> bool {
         self.with_permission(client, |_| ()).is_some()
     }
 
@@ -62,12 +64,12 @@ impl Download {
     }
 
     /// Opens the download for another node, which protects its own clients and finds its own fallback.
-    pub fn open_for_peer(self: &Arc<Self>) -> PeerReader {
+    pub(crate) fn open_for_peer(self: &Arc<Self>) -> PeerReader {
         PeerReader::new(self)
     }
 
     /// Keeps the download from pausing although nobody reads it, unless its body may be endless.
-    pub(crate) fn keep_running(self: &Arc<Self>) {
+    pub fn keep_running(self: &Arc<Self>) {
         let mut reader = self.unprotected_reader();
         reader.set_unclaimed(true);
         tasks::spawn("finish an unread download", async move {
@@ -77,7 +79,7 @@ impl Download {
     }
 
     /// Keeps the download running until `deadline` at most, and returns whether its file is then complete and verified.
-    pub(crate) async fn is_complete_by(self: &Arc<Self>, deadline: Instant) -> bool {
+    pub async fn is_complete_by(self: &Arc<Self>, deadline: Instant) -> bool {
         // A download to a temporary file pauses while it has no reader.
         let _reader = (self.destination == Destination::TemporaryFile).then(|| self.unprotected_reader());
         timeout_at(deadline, self.wait_until_stored()).await.is_ok_and(|entry| entry.is_some())

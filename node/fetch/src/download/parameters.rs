@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use http::HeaderMap;
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::rules::Provenance;
+use imirror_content::rules::copies::Requirement;
+use imirror_store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, WritePurpose};
+use imirror_upstream::Requester;
 
 use super::{Destination, DownloadSource, PrefetchThrottle, Sources};
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::rules::Provenance;
-use crate::rules::copies::Requirement;
-use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, WritePurpose};
-use crate::upstream::Requester;
 
 /// The parameters for starting a download.
 pub struct DownloadParameters {

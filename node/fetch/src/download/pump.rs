@@ -8,15 +8,15 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use imirror_base::fault::{Cause, Fault};
 use imirror_protocol::download::{Restart, TransferId};
+use imirror_store::CacheEntry;
 
 use super::Download;
 use super::connect::OpenResponse;
 use super::hasher::DownloadHasher;
 use super::receiver::{Delivery, Receiver};
 use super::writer::FileWriter;
-use crate::fault::{Cause, Fault};
-use crate::store::CacheEntry;
 
 /// A download whose source never pauses lets waiting downloads use its thread after this many bytes.
 const BYTES_PER_TURN_MAX: u64 = 1024 * 1024;

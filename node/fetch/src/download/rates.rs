@@ -1,12 +1,11 @@
 //! Shares one [`SourceComparison`] among all downloads, and gives it the time.
 
+use imirror_base::os::entropy;
+use imirror_content::{KeyHash, Url};
 use imirror_protocol::comparison::{SourceComparison, SourceId};
 use imirror_protocol::{self as protocol, Key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::content::{KeyHash, Url};
-use crate::os::entropy;
 
 /// The recent rates of the node's sources.
 pub(crate) struct SourceRates {

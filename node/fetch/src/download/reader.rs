@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::mapping::FileMapping;
+use imirror_content::Url;
+use imirror_content::rules::reading::ReaderProtections;
 use imirror_protocol::download::timeouts;
+use imirror_store::run_blocking;
+use imirror_upstream::Requester;
 use tokio::time::Instant;
 
 use super::stream::UncachedStream;
 use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::os::mapping::FileMapping;
-use crate::rules::reading::ReaderProtections;
-use crate::store::run_blocking;
-use crate::upstream::Requester;
 
 /// A cursor over the content of a download. Dropping the cursor tells the download that this reader has left.
 ///
@@ -80,7 +80,7 @@ impl DownloadReader {
 
     /// Records whether the reader exists only because a client may come. Such a reader keeps the download running, but not
     /// a body of unknown length that may be endless.
-    pub(crate) fn set_unclaimed(&mut self, is_unclaimed: bool) {
+    pub fn set_unclaimed(&mut self, is_unclaimed: bool) {
         if std::mem::replace(&mut self.is_unclaimed, is_unclaimed) == is_unclaimed {
             return;
         }
@@ -98,7 +98,7 @@ impl DownloadReader {
 
     /// Lets the reader receive the whole content despite a digest mismatch, provided that the content comes from one of
     /// `urls`. The client would get the same bytes without a node. Mismatching content is still not cached.
-    pub(crate) fn accept_digest_mismatch_from(&mut self, urls: &[Url]) {
+    pub fn accept_digest_mismatch_from(&mut self, urls: &[Url]) {
         let source = self.download.sources.mirrors().first();
         self.accepts_mismatch =
             source.is_some_and(|source| urls.contains(source)) && self.download.source_peer().is_none();
@@ -110,7 +110,7 @@ impl DownloadReader {
     }
 
     /// Makes the download count as demand of this reader's client, which `requester` describes.
-    pub(crate) fn register_client(&self, requester: &Requester) {
+    pub fn register_client(&self, requester: &Requester) {
         if self.other_mirrors.is_empty() {
             self.download.add_client(requester);
         } else {

@@ -11,11 +11,14 @@ use std::task::{Context, Poll};
 
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, Stream, StreamExt};
+use imirror_base::fault::{Cause, ErrorSource, Fault, RetryPolicy};
+use imirror_content::rules::resume;
 use imirror_protocol::Key;
 use imirror_protocol::download::{
     Action, Circumstances, DownloadKind, DownloadProperties, Event, Failure, Identity, MirrorFailure, MirrorRole,
     Purpose, Restart, Scheduler, SiteRequest, Source, SourceSearch, TransferId,
 };
+use imirror_upstream::Requester;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::connect::{OpenResponse, RangeSource, VersionCheck};
@@ -23,9 +26,6 @@ use super::rates::origin_key;
 use super::sources::{Mirror, SiteResponse};
 use super::transfer::{BodyEvent, Chunk, Transfer, TransferOptions};
 use super::{Download, DownloadSource, Sources};
-use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
-use crate::rules::resume;
-use crate::upstream::Requester;
 
 /// What a [`Receiver`] hands to its owner.
 pub(super) enum Delivery {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_base::fault::Cause;
 
 use super::reader::read_received_range;
 use super::{Download, DownloadReader, Ending, WITHHELD_TAIL_BYTES};
-use crate::fault::Cause;
 
 /// The size of the pieces in which a download is relayed. Each hop waits for a whole piece before it passes that piece
 /// on, whereas smaller pieces cost every hop more CPU time. A piece fits in the ten Ethernet packets that QUIC passes to

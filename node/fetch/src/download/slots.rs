@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use imirror_base::fault::{Cause, Fault};
 use parking_lot::Mutex;
-
-use crate::fault::{Cause, Fault};
 
 /// A thousand machines with dnf's default of three parallel downloads stay below this, even if none shares a file.
 const DOWNLOADS_MAX: usize = 4096;

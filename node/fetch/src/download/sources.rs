@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use imirror_cluster::site::{ChainLink, DownloadLease, DownloadLeaseOutcome, Site};
+use imirror_content::{KeyHash, Url};
 use imirror_protocol::chains::Assignment;
 use imirror_protocol::download::{ChainPlace, HeldLease, MirrorRole, SiteRequest, SourceSearch};
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId, PeerDownloadPlan};
 use parking_lot::Mutex;
 
 use super::rates::origin_key;
-use crate::cluster::site::{ChainLink, DownloadLease, DownloadLeaseOutcome, Site};
-use crate::content::{KeyHash, Url};
 
 /// An upstream URL of the content.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,15 +9,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_store::{PartialObject, run_blocking};
 
 use super::connect::{OpenResponse, Supplier};
 use super::receiver::{Delivery, Receiver};
 use super::verifier::StreamVerifier;
 use super::{Download, Sources};
-use crate::content::Url;
-use crate::family::classify_url;
-use crate::fault::Fault;
-use crate::store::{PartialObject, run_blocking};
 
 /// Size in bytes of each read when the part of a file that is already on disk is hashed, before the rest is streamed
 /// without caching.

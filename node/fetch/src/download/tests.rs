@@ -1,17 +1,17 @@
 use futures_util::FutureExt;
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_content::{Algorithm, Digest, Url};
+use imirror_store::{CachedResponseHead, WritePurpose};
+use imirror_upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::content::{Algorithm, Digest, Url};
-use crate::fetch::fixtures::handles_caching_in;
-use crate::fetch::{DownloadStarter, FetchComponents, NodeHandles};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::store::{CachedResponseHead, WritePurpose};
-use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
+use crate::fixtures::handles_caching_in;
+use crate::{DownloadStarter, FetchComponents, NodeHandles};
 
 /// A timeout that no passing test reaches.
 const UNREACHED_TIMEOUT: Duration = Duration::from_secs(600);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use imirror_base::os::rate::RateLimiter;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Download;
-use crate::os::rate::RateLimiter;
 
 /// Prefetch downloads pause while clients download from upstream, but for at most this long at a time. After a longer
 /// pause the server might close the connection.

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use imirror_base::fault::{Cause, Fault};
 use imirror_protocol::download::{Purpose, timeouts};
+use imirror_telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
+use imirror_telemetry::text::{format_bytes, format_time_and_rate};
+use imirror_telemetry::waits::NOTICEABLE_DELAY;
 use tokio::time::Instant;
 
 use super::connect::{OpenResponse, Supplier};
 use super::{Download, DownloadSource};
-use crate::fault::{Cause, Fault};
-use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
-use crate::telemetry::text::{format_bytes, format_time_and_rate};
-use crate::telemetry::waits::NOTICEABLE_DELAY;
 
 /// Up to this many bytes arrive with the response headers, so they do not count towards the rate of the uplink.
 const RATE_MEASUREMENT_SKIP_BYTES: u64 = 64 * 1024;

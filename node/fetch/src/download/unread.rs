@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_upstream::SMALL_FILE_BYTES_MAX;
 use tokio::time::{Instant, sleep};
 
 use super::Download;
-use crate::fault::Fault;
-use crate::upstream::SMALL_FILE_BYTES_MAX;
 
 /// How long a download continues on an idle node after its last client has gone. The client may try again, but the node
 /// cannot see who else uses the uplink.
-pub(crate) const ABANDONED_TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
+pub const ABANDONED_TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long a download that has paused because no client reads it waits for a client before it ends. A later
 /// fetch can resume the file.

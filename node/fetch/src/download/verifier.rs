@@ -4,11 +4,10 @@ use std::io::{self, Write};
 
 use flate2::write::MultiGzDecoder;
 use http::header::CONTENT_ENCODING;
-
-use crate::content::Digest;
-use crate::fault::{Cause, Fault};
-use crate::os::tasks;
-use crate::store::{DigestHasher, NewObjectMetadata};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::tasks;
+use imirror_content::Digest;
+use imirror_store::{DigestHasher, NewObjectMetadata};
 
 /// Computes the digest of a response body.
 pub(super) struct StreamVerifier {

@@ -3,8 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-
-use crate::store::BYTES_PER_WRITE_MAX;
+use imirror_store::BYTES_PER_WRITE_MAX;
 
 /// Up to this many bytes at the start of a download are written immediately.
 const FIRST_WRITE_BYTES_MAX: u64 = 64 * 1024;

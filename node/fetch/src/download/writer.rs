@@ -6,12 +6,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_base::fault::Fault;
 use tokio::time::Instant;
 
 use super::Download;
 use super::hasher::DownloadHasher;
 use super::write_buffer::WriteBuffer;
-use crate::fault::Fault;
 
 /// While data arrives continuously, the tasks that send a download to clients are woken only after this many new bytes,
 /// because each wake-up costs two context switches. The value equals the amount that is sent to a client at once.

@@ -6,9 +6,9 @@ use std::io::{self, BufRead, BufReader, Read};
 use flate2::CrcReader;
 use flate2::bufread::GzDecoder;
 use flate2::read::DeflateDecoder;
+use imirror_content::rules::copies::damage::Integrity;
 
 use super::rpm::is_damaged_rpm;
-use crate::rules::copies::damage::Integrity;
 
 /// Bounds the CPU time for one file.
 const UNPACKED_BYTES_MAX: u64 = 512 * 1024 * 1024;

@@ -7,14 +7,14 @@ mod rpm;
 use std::sync::Arc;
 
 use http::header::CONTENT_ENCODING;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::rules::copies::damage::{Examination, IdenticalDownloads, Integrity};
+use imirror_content::{Algorithm, Digest, KeyHash, Url};
+use imirror_store::{CacheEntry, ObjectId, Store, run_blocking};
 use quick_cache::sync::Cache;
 
 use super::NodeHandles;
 use super::stored::StoredCopies;
-use crate::content::{Algorithm, Digest, KeyHash, Url};
-use crate::family::{ContentClass, classify_url};
-use crate::rules::copies::damage::{Examination, IdenticalDownloads, Integrity};
-use crate::store::{CacheEntry, ObjectId, Store, run_blocking};
 
 /// Build repositories publish these in files such as `NAME.sha1`, and in headers such as `X-Checksum-Sha1`.
 const PUBLISHED_ALGORITHMS: [Algorithm; 4] = [Algorithm::Sha1, Algorithm::Sha256, Algorithm::Sha512, Algorithm::Md5];
@@ -28,7 +28,7 @@ const CHECKSUM_FILE_BYTES_MAX: u64 = 512;
 const REMEMBERED_COPIES_MAX: usize = 32 * 1024;
 
 /// Examines stored copies, and remembers the results, so that each copy is read only once.
-pub(crate) struct IntegrityChecker {
+pub struct IntegrityChecker {
     store: Store,
     /// Finds checksum files. The private store has none.
     copies: Option<Arc<StoredCopies>>,
@@ -42,7 +42,7 @@ impl IntegrityChecker {
         Arc::new(Self { copies: Some(copies.clone()), ..Self::without_checksum_files(node.store.clone()) })
     }
 
-    pub(crate) fn without_checksum_files(store: Store) -> Self {
+    pub fn without_checksum_files(store: Store) -> Self {
         Self {
             store,
             copies: None,
@@ -52,7 +52,7 @@ impl IntegrityChecker {
         }
     }
 
-    pub(crate) async fn examine_copy(&self, entry: &Arc<CacheEntry>) -> Examination {
+    pub async fn examine_copy(&self, entry: &Arc<CacheEntry>) -> Examination {
         let records = &self.identical_downloads;
         let key = (entry.key, entry.object);
         let downloads =

@@ -4,8 +4,7 @@ use std::ffi::CStr;
 use std::io::{BufRead, BufReader, Read};
 
 use imirror_common::hashing::{DigestHasher, digest_of};
-
-use crate::content::{Algorithm, Digest};
+use imirror_content::{Algorithm, Digest};
 
 const LEAD_BYTES: usize = 96;
 const HEADER_MAGIC: [u8; 4] = [0x8e, 0xad, 0xe8, 1];

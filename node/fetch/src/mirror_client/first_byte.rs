@@ -3,17 +3,17 @@
 
 use futures_util::FutureExt;
 use http::StatusCode;
+use imirror_base::fault::Fault;
+use imirror_content::Url;
 use imirror_protocol::download::timeouts;
+use imirror_upstream::{Timeouts, unless_starved};
 
 use super::{MirrorClient, MirrorResponse, ResumablePartial};
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::fetch::FetchRequest;
-use crate::fetch::mirror_order::no_response_fault;
-use crate::upstream::{Timeouts, unless_starved};
+use crate::FetchRequest;
+use crate::mirror_order::no_response_fault;
 
 /// Requests a file from `mirror`, and waits for its first byte if the response has the whole file.
-pub(in crate::fetch) async fn fetch_until_first_byte(
+pub(crate) async fn fetch_until_first_byte(
     client: &MirrorClient,
     fetch: &FetchRequest,
     mirror: &Url,

@@ -3,34 +3,34 @@
 
 use http::header::{CACHE_CONTROL, CONTENT_LENGTH};
 use http::{Method, StatusCode};
+use imirror_base::fault::Fault;
 use imirror_common::hashing::digest_of;
+use imirror_content::Url;
+use imirror_content::repository::ExpectedChecksum;
+use imirror_content::rules::RequestResponseTimes;
+use imirror_upstream::UpstreamBody;
 use tokio::sync::mpsc;
 
 use super::{MirrorClient, MirrorResponse};
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::fetch::FetchRequest;
-use crate::fetch::request::REVALIDATE_WITH_ORIGIN;
-use crate::repository::ExpectedChecksum;
-use crate::rules::RequestResponseTimes;
-use crate::upstream::UpstreamBody;
+use crate::FetchRequest;
+use crate::request::REVALIDATE_WITH_ORIGIN;
 
 /// Fedora's `repomd.xml` has about 7 kB.
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
 /// A valid version, whose body is in memory.
-pub(crate) struct FoundVersion {
+pub struct FoundVersion {
     /// The place of the version in the list of valid ones.
-    pub(crate) rank: usize,
-    pub(crate) mirror: Url,
-    pub(in crate::fetch) response: MirrorResponse,
+    pub rank: usize,
+    pub mirror: Url,
+    pub(crate) response: MirrorResponse,
 }
 
 /// Returns the first of the `valid` versions that a mirror of `fetch` sends.
 ///
 /// # Errors
 /// Returns the last error if no mirror has a valid version.
-pub(crate) async fn find_listed_version(
+pub async fn find_listed_version(
     client: &MirrorClient,
     fetch: &FetchRequest,
     valid: &[ExpectedChecksum],

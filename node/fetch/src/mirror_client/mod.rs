@@ -10,26 +10,26 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use http::header::{CONTENT_LENGTH, ETAG};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::hedge::HedgedAttempts;
+use imirror_base::os::tasks;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::version::{
+    FileVersion, VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response,
+};
+use imirror_content::rules::{RequestResponseTimes, packages, resume};
+use imirror_content::{Url, is_same_origin};
 use imirror_protocol::download::timeouts;
+use imirror_store::{CacheEntry, PartialObject, Store, run_long_job};
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{HostHealth, UpstreamClient, UpstreamResponse};
 
 use super::known_version::KnownVersionFetcher;
 use super::mirror_order::MirrorOrder;
 use super::silence::SilenceWatch;
 use super::zchunk::ZchunkFetcher;
 use super::{BufferedResponse, CachingPolicy, FetchRequest, NodeHandles};
-use crate::content::{Url, is_same_origin};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Clock;
-use crate::os::hedge::HedgedAttempts;
-use crate::os::tasks;
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::version::{
-    FileVersion, VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response,
-};
-use crate::rules::{RequestResponseTimes, packages, resume};
-use crate::store::{CacheEntry, PartialObject, Store, run_long_job};
-use crate::telemetry::Telemetry;
-use crate::upstream::{HostHealth, UpstreamClient, UpstreamResponse};
 use race::MirrorRace;
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
@@ -50,7 +50,7 @@ pub(super) struct MirrorResponse {
 pub(super) type ResumablePartial = Option<Arc<PartialObject>>;
 
 /// Requests files and their headers from mirrors.
-pub(crate) struct MirrorClient {
+pub struct MirrorClient {
     host_health: Arc<HostHealth>,
     upstreams: Arc<UpstreamClient>,
     hops: Arc<NodeHeaderIdentity>,
@@ -170,7 +170,7 @@ impl MirrorClient {
     ///
     /// # Errors
     /// Returns the last error if all mirrors fail. Also fails for metadata whose signature must be verified.
-    pub(crate) async fn fetch_for_single_client(
+    pub async fn fetch_for_single_client(
         &self,
         fetch: &FetchRequest,
         method: &Method,
@@ -192,7 +192,7 @@ impl MirrorClient {
     }
 
     /// Like [`Self::fetch_for_single_client`], but also returns the source that responded.
-    pub(crate) async fn first_mirror_response(
+    pub async fn first_mirror_response(
         &self,
         fetch: &FetchRequest,
         method: &Method,
@@ -233,7 +233,7 @@ impl MirrorClient {
 
     /// Returns whether the first mirror of `fetch` has the same package as `entry`, which came from another mirror. A
     /// HEAD request compares length and modification time, which mirrors preserve.
-    pub(crate) async fn mirror_has_same_file(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
+    pub async fn mirror_has_same_file(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
         let Some((response, length)) = self.send_head_to_first_mirror(fetch).await else { return false };
         let their_version = FileVersion { headers: &response.headers, total: Some(length), digest: None };
         entry.version_identifiers().compare(their_version, false) == VersionOrder::Same
@@ -303,7 +303,7 @@ pub(super) async fn discard_partial_download(partial: Arc<PartialObject>) {
 /// # Errors
 /// Fails if the body of a successful response is incomplete or too long. The body of any other response is truncated
 /// instead.
-pub(crate) async fn read_small_response(mut response: UpstreamResponse) -> Result<BufferedResponse, Fault> {
+pub async fn read_small_response(mut response: UpstreamResponse) -> Result<BufferedResponse, Fault> {
     let (body, read_result) = response.body.read_up_to(BUFFERED_RESPONSE_BYTES_MAX).await;
     if response.status.is_success() {
         read_result?;

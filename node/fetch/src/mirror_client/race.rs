@@ -6,21 +6,21 @@
 use std::time::Duration;
 
 use http::StatusCode;
+use imirror_base::fault::{Fault, is_temporary_failure};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_content::Url;
 use imirror_protocol::download::timeouts::{DEADLINE, NEW_CONNECTION};
+use imirror_telemetry::status::MirrorWeakness;
+use imirror_upstream::{HostHealth, Timeouts};
 use tokio::time::{Instant, sleep_until};
 
-use crate::content::Url;
-use crate::fault::{Fault, is_temporary_failure};
-use crate::fetch::FetchRequest;
-use crate::fetch::mirror_order::{MirrorOrder, no_response_fault};
-use crate::os::clock::{Clock, Timestamp};
-use crate::telemetry::status::MirrorWeakness;
-use crate::upstream::{HostHealth, Timeouts};
+use crate::FetchRequest;
+use crate::mirror_order::{MirrorOrder, no_response_fault};
 
 const USUAL_TIMEOUT: Duration = Timeouts::PACKAGE_MANAGER_DEFAULTS.head;
 
 /// What the requests for one file have shown about their mirrors so far.
-pub(in crate::fetch) struct MirrorRace<'a> {
+pub(crate) struct MirrorRace<'a> {
     mirror_order: &'a MirrorOrder,
     host_health: &'a HostHealth,
     clock: &'a Clock,
@@ -37,7 +37,7 @@ pub(in crate::fetch) struct MirrorRace<'a> {
 }
 
 impl<'a> MirrorRace<'a> {
-    pub(in crate::fetch) fn new(
+    pub(crate) fn new(
         mirror_order: &'a MirrorOrder,
         host_health: &'a HostHealth,
         clock: &'a Clock,
@@ -60,7 +60,7 @@ impl<'a> MirrorRace<'a> {
 
     /// Records the status from `mirror`, or `None` for a failure. A pending mirror that was asked before a responding one
     /// is silent. That must be recorded now, because its request is usually dropped before it times out.
-    pub(in crate::fetch) fn record_result(&mut self, mirror: &'a Url, status: Option<StatusCode>) {
+    pub(crate) fn record_result(&mut self, mirror: &'a Url, status: Option<StatusCode>) {
         let Some(index) = self.pending.iter().position(|it| it == mirror) else { return };
         self.pending.remove(index);
         if status.is_some() {
@@ -72,7 +72,7 @@ impl<'a> MirrorRace<'a> {
     }
 
     /// Waits until a further mirror should be asked, although the earlier ones have not all responded.
-    pub(in crate::fetch) async fn wait_until_next_is_due(&self) {
+    pub(crate) async fn wait_until_next_is_due(&self) {
         let requester = &self.fetch.requester;
         if self.deadline.is_some() {
             // One silent mirror must not use up the time of the next.
@@ -94,7 +94,7 @@ impl<'a> MirrorRace<'a> {
     }
 
     /// Starts the deadline if the client needs none of the pending mirrors. Call this after each unusable result.
-    pub(in crate::fetch) async fn review_pending_mirrors(&mut self) {
+    pub(crate) async fn review_pending_mirrors(&mut self) {
         if self.deadline.is_some() || self.pending.is_empty() || self.awaits_own_mirror() {
             return;
         }
@@ -122,7 +122,7 @@ impl<'a> MirrorRace<'a> {
     }
 
     /// Waits until the pending mirrors are given up, and returns their number and a timeout error.
-    pub(in crate::fetch) async fn wait_until_given_up(&self) -> (usize, Fault) {
+    pub(crate) async fn wait_until_given_up(&self) -> (usize, Fault) {
         // Requests wait as long as their clients do, so a silent mirror would otherwise hold back another's response.
         let has_response = !self.responded.is_empty() && !self.awaits_own_mirror();
         let Some(mirror) = self.pending.first() else { return std::future::pending().await };

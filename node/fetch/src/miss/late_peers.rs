@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::StatusCode;
+use imirror_content::rules::FetchPurpose;
 use imirror_protocol::comparison::DECISION_INTERVAL;
 use imirror_protocol::download::timeouts;
+use imirror_telemetry::Telemetry;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::fetch::download::PeerStage;
-use crate::fetch::mirrors::MirrorFetcher;
-use crate::fetch::peer_stage::{PeerStageResult, PeerStageRunner};
-use crate::fetch::{FetchOutcome, FetchRequest, SourceOutcome, Sources};
-use crate::rules::FetchPurpose;
-use crate::telemetry::Telemetry;
+use crate::download::PeerStage;
+use crate::mirrors::MirrorFetcher;
+use crate::peer_stage::{PeerStageResult, PeerStageRunner};
+use crate::{FetchOutcome, FetchRequest, SourceOutcome, Sources};
 
 /// Tries the peers, and also upstream once they are late. The request to a silent peer stays open, because a slow
 /// mirror will respond to that peer's earlier request first.

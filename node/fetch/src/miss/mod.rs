@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_telemetry::Telemetry;
 
 use super::leases::UpstreamAccessLeases;
 use super::mirror_order::MirrorOrder;
@@ -15,11 +16,10 @@ use super::silence::SilenceWatch;
 use super::start::DownloadStarter;
 use super::zones::ZoneFetcher;
 use super::{ActiveDownloads, FetchOutcome, FetchRequest, NodeHandles, SourceOutcome, Sources};
-use crate::telemetry::Telemetry;
 use late_peers::{follow_new_leader, run_peer_stage};
 
 /// Fetches a file from the peers, or else from the mirrors. It does not handle the sharing of a fetch between requests.
-pub(crate) struct SourceFetcher {
+pub struct SourceFetcher {
     downloads: ActiveDownloads,
     telemetry: Arc<Telemetry>,
     mirror_order: Arc<MirrorOrder>,
@@ -54,7 +54,7 @@ impl SourceFetcher {
 
     /// Fetches repository content from a peer or else from upstream, without sharing the fetch with concurrent
     /// requests. If a peer's copy of metadata needs revalidation, that copy is cached and put in `fetch.cached`.
-    pub(crate) fn fetch_from_sources<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, SourceOutcome> {
+    pub fn fetch_from_sources<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, SourceOutcome> {
         async move {
             self.mirror_order.prefer_mirror_of_served_metadata(fetch).await;
             let attempts = fetch.attempts.take();

@@ -4,18 +4,17 @@ use std::collections::HashMap;
 use std::sync::mpsc::Receiver;
 
 use bytes::Bytes;
+use imirror_base::fault::Cause;
+use imirror_base::os::clock::Clock;
+use imirror_content::family::ContentClass;
+use imirror_content::repository::RepositoryView;
+use imirror_content::repository::catalogue::PackageCatalogue;
+use imirror_content::rules::packages;
+use imirror_content::{Algorithm, Digest};
+use imirror_fetch::write_and_commit;
+use imirror_snapshots::imported_package_url;
+use imirror_store::{NewObjectMetadata, Store, WritePurpose};
 use tokio::runtime::Handle;
-
-use crate::content::{Algorithm, Digest};
-use crate::family::ContentClass;
-use crate::fault::Cause;
-use crate::fetch::write_and_commit;
-use crate::os::clock::Clock;
-use crate::repository::RepositoryView;
-use crate::repository::catalogue::PackageCatalogue;
-use crate::rules::packages;
-use crate::snapshots::imported_package_url;
-use crate::store::{NewObjectMetadata, Store, WritePurpose};
 
 /// A package whose content is still arriving.
 pub(super) struct Package {

@@ -8,11 +8,10 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use imirror_content::{Algorithm, Digest};
+use imirror_snapshots::imported_package_url;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-
-use crate::content::{Algorithm, Digest};
-use crate::snapshots::imported_package_url;
 
 /// Maximum number of packages in one import.
 const IMPORTED_FILES_MAX: usize = 1_000_000;

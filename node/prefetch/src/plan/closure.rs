@@ -8,12 +8,13 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
+use imirror_content::family::relation::{self, Dependency, ProvidedName, Requirement};
+use imirror_content::family::{MetadataFormat, package_name_from_path};
+use imirror_content::repository::RepositoryView;
+use imirror_content::repository::catalogue::{PackageCatalogue, PackageSummary};
+use imirror_content::repository::name_index::PackageNameIndex;
+
 use super::RequestCounts;
-use crate::family::relation::{self, Dependency, ProvidedName, Requirement};
-use crate::family::{MetadataFormat, package_name_from_path};
-use crate::repository::RepositoryView;
-use crate::repository::catalogue::{PackageCatalogue, PackageSummary};
-use crate::repository::name_index::PackageNameIndex;
 
 /// The work limit of one closure, which bounds its time and memory. A step is a lookup in one package index, the
 /// examination of one package, or the parsing of `RELATION_BYTES_PER_STEP` bytes.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use imirror_content::family::{Family, matches_wildcard_pattern};
+use imirror_content::repository::catalogue::{CatalogueSet, PackageCatalogue};
+use imirror_content::repository::{ListedFile, RepositoryView, resolve};
+
 use super::{PlannedFile, PrefetchReason, planned_file_for_package, release_from_metadata_url};
-use crate::family::{Family, matches_wildcard_pattern};
-use crate::repository::catalogue::{CatalogueSet, PackageCatalogue};
-use crate::repository::{ListedFile, RepositoryView, resolve};
 
 /// Maximum number of packages that are reported as missing because `prepopulate` needs them but no repository has them.
 const REPORTED_MISSING_PACKAGES_MAX: usize = 100;

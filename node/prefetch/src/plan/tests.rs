@@ -1,9 +1,10 @@
 mod upgrades;
 
+use imirror_content::family::Family;
+use imirror_content::repository::ListedFile;
+use imirror_content::{Algorithm, Digest};
+
 use super::*;
-use crate::content::{Algorithm, Digest};
-use crate::family::Family;
-use crate::repository::ListedFile;
 use std::sync::Arc;
 
 const DAY_MILLIS: u64 = 24 * 3600 * 1000;

@@ -9,11 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use imirror_content::family::{Family, MetadataFormat};
+use imirror_content::repository::RepositoryView;
+use imirror_content::repository::catalogue::PackageCatalogue;
+
 use super::closure::{self, DependencyClosure, IndexedCatalogue, ListedPackage, PackageSources};
 use super::{PlannedFile, PrefetchReason, RequestCounts, planned_file_for_package, release_from_metadata_url};
-use crate::family::{Family, MetadataFormat};
-use crate::repository::RepositoryView;
-use crate::repository::catalogue::PackageCatalogue;
 
 /// The request count from which a package is popular. Older requests weigh less, so this is about two recent requests.
 const POPULAR_REQUEST_COUNT_MIN: f64 = 1.5;

@@ -4,17 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::queries::PeerQuery;
+use imirror_content::Url;
+use imirror_content::family::index_identity;
+use imirror_content::repository::{ContentId, ListedFile, RepositoryView};
 use imirror_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{Preparer, Round};
-use crate::cluster::queries::PeerQuery;
-use crate::content::Url;
-use crate::family::index_identity;
-use crate::os::clock::Timestamp;
-use crate::prefetch::plan::is_repository_in_use;
-use crate::prefetch::{METADATA_REVALIDATION_AGE_MAX, PEER_QUERY_TIMEOUT};
-use crate::repository::{ContentId, ListedFile, RepositoryView};
+use crate::plan::is_repository_in_use;
+use crate::{METADATA_REVALIDATION_AGE_MAX, PEER_QUERY_TIMEOUT};
 
 /// One entry in the response to a peer's query for the repositories in use.
 #[derive(Debug, Clone, Serialize, Deserialize)]

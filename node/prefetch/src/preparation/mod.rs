@@ -15,22 +15,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::config;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::declarations::Declaration;
+use imirror_content::repository::{ExpectedChecksum, RepositoryView};
+use imirror_content::{KeyHash, Url};
+use imirror_fetch::{FetchComponents, NodeHandles, StoredCopies};
+use imirror_snapshots::RepositorySnapshots;
+use imirror_telemetry::status::PreparationStatus;
+use imirror_upstream::mirror_lists::MirrorListRefresher;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::plan::{PlanOptions, PlannedFile, PrefetchPlan, RequestCounts, plan_prefetch};
 use super::{DELAY_AFTER_NEW_METADATA, Prefetcher, run_planning};
-use crate::cluster::declarations::Declaration;
-use crate::config;
-use crate::content::{KeyHash, Url};
-use crate::fault::Fault;
-use crate::fetch::{FetchComponents, NodeHandles, StoredCopies};
-use crate::mirror_lists::MirrorListRefresher;
-use crate::os::clock::Timestamp;
-use crate::repository::{ExpectedChecksum, RepositoryView};
-use crate::snapshots::RepositorySnapshots;
-use crate::telemetry::status::PreparationStatus;
 use metadata::{RepositoryInUse, versions_in};
 pub use protected::ProtectedFiles;
 
@@ -99,7 +99,7 @@ impl Preparer {
         self.protected.clone()
     }
 
-    pub(crate) fn set_packages(&self, packages: &BTreeMap<String, Declaration>) {
+    pub fn set_packages(&self, packages: &BTreeMap<String, Declaration>) {
         self.packages.send_if_modified(|known| std::mem::replace(known, packages.clone()) != *packages);
     }
 

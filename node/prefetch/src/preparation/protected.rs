@@ -2,11 +2,10 @@
 
 use std::collections::HashSet;
 
+use imirror_content::KeyHash;
+use imirror_store::CacheEntry;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
-
-use crate::content::KeyHash;
-use crate::store::CacheEntry;
 
 /// The declared packages and their metadata, by the keys of their digests or URLs.
 #[derive(Default)]

@@ -1,9 +1,10 @@
 //! Decides whether the packages of `imirror prefetch run PACKAGE` are refused before their download.
 
-use crate::config::keys::closest_spelling;
-use crate::prefetch::plan::PrefetchPlan;
-use crate::repository::RepositoryView;
-use crate::telemetry::text::format_bytes;
+use imirror_base::config::keys::closest_spelling;
+use imirror_content::repository::RepositoryView;
+use imirror_telemetry::text::format_bytes;
+
+use crate::plan::PrefetchPlan;
 
 /// Returns how many bytes of a cache the declared packages can take. The rest is for their next versions, their metadata
 /// and the clients' other downloads.

@@ -1,10 +1,11 @@
 //! Keeps the detached signatures of the prepared metadata and packages. Clients refuse both without them.
 
+use imirror_base::fault::Cause;
+use imirror_content::family::signature_of_package;
+use imirror_content::repository::signature::MetadataSignature;
+use imirror_content::{KeyHash, Url};
+
 use super::{Preparer, Round};
-use crate::content::{KeyHash, Url};
-use crate::family::signature_of_package;
-use crate::fault::Cause;
-use crate::repository::signature::MetadataSignature;
 
 impl Preparer {
     pub(super) async fn keep_metadata_signature(&self, top_level: &Url, round: &mut Round) {

@@ -4,19 +4,19 @@ use std::borrow::Cow;
 
 use http::header::{IF_RANGE, RANGE, USER_AGENT};
 use http::{Method, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::family::{DigestOrigin, classify_url, package_manager_for_user_agent, signed_package};
+use imirror_content::repository::root;
+use imirror_content::repository::signature::MetadataSignature;
+use imirror_content::rules::copies::Requirement;
+use imirror_content::rules::packages::RequestDirectives;
 use imirror_protocol::download::timeouts;
+use imirror_store::CacheEntry;
 use tokio::time::timeout;
 
 use super::RepositoryContent;
-use crate::content::Url;
-use crate::family::{DigestOrigin, classify_url, package_manager_for_user_agent, signed_package};
-use crate::fault::Fault;
-use crate::proxy::{ClientRequest, ProxyResponse};
-use crate::repository::root;
-use crate::repository::signature::MetadataSignature;
-use crate::rules::copies::Requirement;
-use crate::rules::packages::RequestDirectives;
-use crate::store::CacheEntry;
+use crate::{ClientRequest, ProxyResponse};
 
 impl RepositoryContent {
     /// Serves the content that the request needs. If upstream fails or lacks the file, falls back to a substitute

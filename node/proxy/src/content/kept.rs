@@ -10,25 +10,25 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use http::Method;
 use http::header::LAST_MODIFIED;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::repository::signature::MetadataSignature;
+use imirror_content::repository::{ResolvedUrl, root};
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::version::date_header;
 use imirror_protocol::download::timeouts;
+use imirror_store::CacheEntry;
 use tokio::time::timeout;
 
 use super::RepositoryContent;
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url};
-use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent};
-use crate::repository::signature::MetadataSignature;
-use crate::repository::{ResolvedUrl, root};
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::RequestDirectives;
-use crate::rules::version::date_header;
-use crate::store::CacheEntry;
+use crate::{ClientRequest, ProxyResponse, ResponseContent};
 
 impl RepositoryContent {
     /// Serves the best of `candidates`, which request the same file from different mirrors. Among equals, that is the
     /// first. Returns `None` if the site has no copy. With `since`, top-level metadata is served only if it is known to
     /// have at least that Unix time.
-    pub(crate) async fn serve_latest_kept_copy(
+    pub async fn serve_latest_kept_copy(
         &self,
         candidates: Vec<ClientRequest>,
         since: Option<u64>,

@@ -1,5 +1,5 @@
 //! Determines what a request for repository content needs, counts the request, and replaces upstream's errors. These are
-//! the first three of the five stages that `proxy/mod.rs` lists.
+//! the first three of the five stages that `lib.rs` lists.
 
 mod fallbacks;
 mod kept;
@@ -11,26 +11,27 @@ use std::sync::Arc;
 use http::StatusCode;
 use quick_cache::sync::Cache;
 
-pub(crate) use stated_digest::StatedRepomd;
+pub use stated_digest::StatedRepomd;
+
+use imirror_base::fault::{Cause, Fault};
+use imirror_cluster::site::{ObjectRequestCounter, Site};
+use imirror_content::family::{ContentClass, UrlClassification, VersionSelector, package_name_with_arch};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::copies::Requirement;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::{Digest, KeyHash};
+use imirror_fetch::{ChecksumMismatches, FetchComponents, FetchPlanner, MirrorClient, NodeHandles, StoredCopies};
+use imirror_snapshots::{ChecksumMismatchDecision, RepositorySnapshots, WaitingRequest};
+use imirror_store::{ObjectId, Store};
 
 use super::copies::CopyFinder;
 use super::pass::Forwarder;
 use super::{ClientRequest, ProxyResponse, Responder};
-use crate::cluster::site::{ObjectRequestCounter, Site};
-use crate::content::{Digest, KeyHash};
-use crate::family::{ContentClass, UrlClassification, VersionSelector, package_name_with_arch};
-use crate::fault::{Cause, Fault};
-use crate::fetch::{ChecksumMismatches, FetchComponents, FetchPlanner, MirrorClient, NodeHandles, StoredCopies};
-use crate::repository::{KnownRepositories, MetadataGenerations};
-use crate::rules::copies::Requirement;
-use crate::rules::packages::RequestDirectives;
-use crate::snapshots::{ChecksumMismatchDecision, RepositorySnapshots, WaitingRequest};
-use crate::store::{ObjectId, Store};
 
 const COMPUTED_DIGESTS_MAX: usize = 16 * 1024;
 
 /// Serves packages and their metadata.
-pub(crate) struct RepositoryContent {
+pub struct RepositoryContent {
     store: Store,
     site: Site,
     repos: Arc<KnownRepositories>,

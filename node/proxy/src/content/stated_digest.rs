@@ -7,22 +7,22 @@
 use std::sync::Arc;
 
 use http::header::VIA;
+use imirror_content::family::{ContentClass, DigestOrigin, ExpectedChecksum, ExpectedContent, VersionSelector};
+use imirror_content::rules::copies::{Permit, Requirement, judge};
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::{Digest, KeyHash, Url};
+use imirror_fetch::facts_of_entry;
+use imirror_store::CacheEntry;
 
 use super::{ObjectRequestCounter, RepositoryContent};
-use crate::content::{Digest, KeyHash, Url};
-use crate::family::{ContentClass, DigestOrigin, ExpectedChecksum, ExpectedContent, VersionSelector};
-use crate::fetch::facts_of_entry;
-use crate::proxy::{ClientRequest, ProxyResponse, StoredContent};
-use crate::rules::copies::{Permit, Requirement, judge};
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::RequestDirectives;
-use crate::store::CacheEntry;
+use crate::{ClientRequest, ProxyResponse, StoredContent};
 
 /// The newest version of the `repomd.xml` at `url`, according to the metalink that the client has just downloaded.
 #[derive(Clone)]
-pub(crate) struct StatedRepomd {
-    pub(crate) url: Url,
-    pub(crate) digest: Digest,
+pub struct StatedRepomd {
+    pub url: Url,
+    pub digest: Digest,
 }
 
 impl RepositoryContent {
@@ -61,11 +61,7 @@ impl RepositoryContent {
 
     /// If the node's version of `repomd.xml` is the stated one, lets that count as its revalidation for this client, and
     /// serves the file if it is the requested one.
-    pub(crate) async fn confirm_by_metalink(
-        &self,
-        request: &ClientRequest,
-        stated: &StatedRepomd,
-    ) -> Option<ProxyResponse> {
+    pub async fn confirm_by_metalink(&self, request: &ClientRequest, stated: &StatedRepomd) -> Option<ProxyResponse> {
         // The clients of a proxy share one identity.
         if request.headers.contains_key(VIA) {
             return None;

@@ -2,14 +2,14 @@
 //! client's other repositories, and its length and date, or its digest, confirm the match.
 
 use http::Method;
+use imirror_base::os::tasks;
+use imirror_content::family::{ContentClass, ExpectedContent, VersionSelector};
+use imirror_content::rules::copies::{Requirement, UpstreamResult};
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::{Digest, Url};
 
 use super::CopyFinder;
-use crate::content::{Digest, Url};
-use crate::family::{ContentClass, ExpectedContent, VersionSelector};
-use crate::os::tasks;
-use crate::proxy::{ClientRequest, ProxyResponse, StoredContent};
-use crate::rules::copies::{Requirement, UpstreamResult};
-use crate::rules::outcome::Outcome;
+use crate::{ClientRequest, ProxyResponse, StoredContent};
 
 impl CopyFinder {
     /// Looks up a package in the client's repositories by its path alone, for a mirror from which no metadata has been

@@ -1,12 +1,12 @@
 //! Responds to a HEAD request for a file that this node has not cached.
 
 use http::StatusCode;
+use imirror_base::fault::Fault;
+use imirror_content::rules::build_files::SILENCE_LIMIT;
+use imirror_content::rules::copies::{Requirement, UpstreamResult, after_revalidation, judge};
 
 use super::CopyFinder;
-use crate::fault::Fault;
-use crate::proxy::{ClientRequest, ProxyResponse};
-use crate::rules::build_files::SILENCE_LIMIT;
-use crate::rules::copies::{Requirement, UpstreamResult, after_revalidation, judge};
+use crate::{ClientRequest, ProxyResponse};
 
 impl CopyFinder {
     /// Serves a HEAD request for an uncached file from a peer's or upstream's headers, without transferring the body.

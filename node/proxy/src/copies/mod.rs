@@ -1,5 +1,5 @@
 //! Finds the copy that a request for repository content gets: the stored file, a running download, or the result of a
-//! fetch. These are the last two of the five stages that `proxy/mod.rs` lists.
+//! fetch. These are the last two of the five stages that `lib.rs` lists.
 //!
 //! `rules/copies.rs` decides whether a copy may be served. This module chooses where to look, and has conditions of its
 //! own: when to join a download, and to replace an error with a fallback.
@@ -14,26 +14,26 @@ use std::sync::Arc;
 
 use http::header::RANGE;
 use http::{Method, StatusCode};
-
-use super::pass::Forwarder;
-use super::responder::outcome_of_download;
-use super::{ClientConnection, ClientRequest, FastPathCache, ProxyResponse, Responder, StoredContent};
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url};
-use crate::fault::Fault;
-use crate::fetch::{
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::repository::{MetadataGenerations, root};
+use imirror_content::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
+use imirror_content::rules::outcome::Outcome;
+use imirror_fetch::{
     ActiveDownloads, CachingPolicy, ConcurrentVersions, DelayedUpdates, Download, FetchComponents, FetchOutcome,
     FetchPlanner, FetchRequest, MirrorClient, NodeHandles, PeerFetcher, SharedOutcome, StoredCopies, UsableCopy,
     facts_of_entry,
 };
-use crate::os::clock::Clock;
-use crate::repository::{MetadataGenerations, root};
-use crate::rules::copies::{CopyFacts, Permit, Requirement, UpstreamResult, after_revalidation, judge};
-use crate::rules::outcome::Outcome;
-use crate::snapshots::{RepositorySnapshots, SignatureOutcome};
-use crate::store::Store;
-use crate::telemetry::Telemetry;
-use crate::upstream::{HostHealth, UpstreamComponents};
+use imirror_snapshots::{RepositorySnapshots, SignatureOutcome};
+use imirror_store::Store;
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{HostHealth, UpstreamComponents};
+
+use super::pass::Forwarder;
+use super::responder::outcome_of_download;
+use super::{ClientConnection, ClientRequest, FastPathCache, ProxyResponse, Responder, StoredContent};
 
 /// Finds or fetches a copy, and prepares the responses for the fast path.
 pub(super) struct CopyFinder {

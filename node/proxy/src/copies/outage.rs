@@ -1,11 +1,11 @@
 //! Chooses the version of a file to serve when upstream cannot be contacted.
 
 use http::header::{IF_MODIFIED_SINCE, IF_NONE_MATCH, LAST_MODIFIED};
+use imirror_content::repository::root;
+use imirror_content::rules::version::date_header;
 
 use super::CopyFinder;
-use crate::proxy::{ClientRequest, StoredContent};
-use crate::repository::root;
-use crate::rules::version::date_header;
+use crate::{ClientRequest, StoredContent};
 
 impl CopyFinder {
     /// Opens the earlier version of the requested top-level metadata if the current version lacks its indexes. Returns

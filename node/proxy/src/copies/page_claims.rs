@@ -5,10 +5,11 @@
 //! not select the content for a URL, abort a shared download or remove a file that was cached earlier. It only decides
 //! whether a new download stays in the cache, and only if the client that started the download has read the page.
 
+use imirror_base::os::tasks;
+use imirror_fetch::FetchOutcome;
+
 use super::CopyFinder;
-use crate::fetch::FetchOutcome;
-use crate::os::tasks;
-use crate::proxy::ClientRequest;
+use crate::ClientRequest;
 
 impl CopyFinder {
     /// Checks the download that `request` has started against the index page that the client has read, in the

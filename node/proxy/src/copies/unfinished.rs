@@ -1,19 +1,19 @@
 //! Serves a request from a running download. A range comes only from a complete file, because the digest covers no part.
 //!
 //! If the download does not end soon, the range request is forwarded unchanged, and its client gets what it would get
-//! directly. `fetch/download/forwarded_ranges.rs` has the download's side.
+//! directly. `fetch/src/download/forwarded_ranges.rs` has the download's side.
 
 use std::sync::Arc;
 
 use http::header::RANGE;
+use imirror_base::fault::Fault;
+use imirror_content::rules::copies::{Permit, Requirement};
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::ranges::partial_length;
+use imirror_fetch::Download;
 
 use super::CopyFinder;
-use crate::fault::Fault;
-use crate::fetch::Download;
-use crate::proxy::{ClientRequest, ProxyResponse};
-use crate::rules::copies::{Permit, Requirement};
-use crate::rules::outcome::Outcome;
-use crate::rules::ranges::partial_length;
+use crate::{ClientRequest, ProxyResponse};
 
 impl CopyFinder {
     /// Returns `None` if this client must not get the download's unverified bytes.

@@ -4,11 +4,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use http::HeaderValue;
 use http::uri::PathAndQuery;
+use imirror_content::Url;
+use imirror_content::rules::build_files::may_leave_its_directory;
+use imirror_upstream::Credentials;
 use percent_encoding::percent_decode_str;
-
-use crate::content::Url;
-use crate::rules::build_files::may_leave_its_directory;
-use crate::upstream::Credentials;
 
 /// SLES has one URL for each repository, and a site uses a few dozen.
 const BASE_URLS_MAX: usize = 1024;

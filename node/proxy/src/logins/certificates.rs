@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use imirror_common::certificates::tls_client_config;
 use imirror_common::ciphers::PreferredCipher;
 use rustls::client::WebPkiServerVerifier;
@@ -11,8 +12,6 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
-
-use crate::os::clock::Timestamp;
 
 /// Returns the certificates in a PEM file. Other sections, such as Red Hat's entitlement data, are skipped.
 pub(super) fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -2,17 +2,16 @@
 
 use http::header::{ETAG, LAST_MODIFIED};
 use http::{HeaderMap, StatusCode};
-
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url};
-use crate::rules::cache_control::Directives;
-use crate::rules::copies::damage::{Repetition, SMALL_FILE_BYTES_MAX};
-use crate::rules::quirks::is_placeholder_date;
-use crate::rules::version::{
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::rules::cache_control::Directives;
+use imirror_content::rules::copies::damage::{Repetition, SMALL_FILE_BYTES_MAX};
+use imirror_content::rules::quirks::is_placeholder_date;
+use imirror_content::rules::version::{
     FileVersion, VersionOrder, date_header, has_reliable_etag, not_modified_confirms_cached_response,
 };
-use crate::store::CacheEntry;
-use crate::upstream::UpstreamResponse;
+use imirror_store::CacheEntry;
+use imirror_upstream::UpstreamResponse;
 
 /// Returns what a request with these `headers` suggests about the cached file.
 pub(super) fn repetition_of(headers: &HeaderMap, is_repeated: bool) -> Repetition {

@@ -8,6 +8,17 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use http::header::IF_MODIFIED_SINCE;
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_content::family::ContentClass;
+use imirror_content::rules::copies::damage::Repetition;
+use imirror_content::rules::version::conditional_headers;
+use imirror_content::{KeyHash, Url};
+use imirror_fetch::{ABANDONED_TRANSFER_TIME_MAX, IntegrityChecker};
+use imirror_store::{CachedResponseHead, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{Requester, SMALL_FILE_BYTES_MAX, UpstreamBody, UpstreamResponse};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
@@ -15,18 +26,7 @@ use tokio::time::timeout;
 use super::copies::{confirms, is_reusable, repetition_for_copy};
 use super::response::headers_for_clients;
 use super::vendor::{DISCARDED_BYTES_MAX, VendorRequest};
-use crate::content::{KeyHash, Url};
-use crate::family::ContentClass;
-use crate::fault::{Cause, Fault};
-use crate::fetch::{ABANDONED_TRANSFER_TIME_MAX, IntegrityChecker};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::proxy::StoredContent;
-use crate::rules::copies::damage::Repetition;
-use crate::rules::version::conditional_headers;
-use crate::store::{CachedResponseHead, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
-use crate::telemetry::Telemetry;
-use crate::upstream::{Requester, SMALL_FILE_BYTES_MAX, UpstreamBody, UpstreamResponse};
+use crate::StoredContent;
 
 pub(super) struct SharedFetches {
     /// The private store.

@@ -5,12 +5,13 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use imirror_base::config;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::Url;
+use imirror_upstream::{Credentials, PrivateTls};
+
 use super::base_url::{BaseUrl, parse_url_file};
 use super::certificates::{ValidityPeriod, parse_certificates, parse_key, tls_settings};
-use crate::config;
-use crate::content::Url;
-use crate::os::clock::Timestamp;
-use crate::upstream::{Credentials, PrivateTls};
 
 /// An entitlement certificate lists all repositories of its account, which can take a megabyte.
 const FILE_BYTES_MAX: u64 = 8 << 20;

@@ -27,20 +27,21 @@ use http::{HeaderMap, Method};
 use percent_encoding::percent_decode_str;
 
 pub use base_url::{BaseUrl, parse_url_file};
-pub use login::{LoadedLogin, LoginError, LoginFiles};
+pub use login::{LoadedLogin, LoginFiles};
 pub use vendor::test_login;
 
-use crate::config;
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::os::clock::Clock;
-use crate::proxy::ProxyResponse;
-use crate::rules::access::{AccessRequest, Content, Route};
-use crate::rules::build_files::may_leave_its_directory;
-use crate::snapshots::RepeatedRequests;
-use crate::store::Store;
-use crate::telemetry::Telemetry;
-use crate::upstream::{HostLimits, Routes, UnadmittedRequester};
+use imirror_base::config;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_content::rules::access::{AccessRequest, Content, Route};
+use imirror_content::rules::build_files::may_leave_its_directory;
+use imirror_snapshots::RepeatedRequests;
+use imirror_store::Store;
+use imirror_telemetry::Telemetry;
+use imirror_upstream::{HostLimits, Routes, UnadmittedRequester};
+
+use crate::ProxyResponse;
 use fetches::{SharedFetches, Stage};
 use vendor::VendorRequest;
 use watched::WatchedLogin;
@@ -82,7 +83,7 @@ impl Logins {
             let _ = login.reload().await;
             logins.push(login);
         }
-        Self { logins, routes, limits, requested: RepeatedRequests::new(), fetches }
+        Self { logins, routes, limits, requested: RepeatedRequests::default(), fetches }
     }
 
     /// Reads the logins' files periodically. Returns only if there is no login.

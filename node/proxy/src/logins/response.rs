@@ -7,12 +7,12 @@ use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, try_unfold};
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderValue};
+use imirror_base::fault::Fault;
+use imirror_content::rules::outcome::Outcome;
+use imirror_upstream::UpstreamResponse;
 
 use super::fetches::{Fetch, Stage};
-use crate::fault::Fault;
-use crate::proxy::{ProxyResponse, RemainingBodySegments, ResponseContent};
-use crate::rules::outcome::Outcome;
-use crate::upstream::UpstreamResponse;
+use crate::{ProxyResponse, RemainingBodySegments, ResponseContent};
 
 const CHUNK_BYTES_MAX: u64 = 512 * 1024;
 

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use http::header::{LOCATION, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_base::config::Config;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Clock;
 use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, safe_redirect_target};
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::rules::access::{AccessRequest, AccessRules, Content, Route};
+use imirror_content::rules::packages::is_unexpected_web_page;
+use imirror_upstream::{
+    HostLimits, ListenAddress, Request, Requester, UpstreamComponents, UpstreamResponse, is_refusal_of_required_file,
+};
 
 use super::login::LoadedLogin;
 use super::watched::{RefusalScope, WatchedLogin};
-use crate::config::Config;
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Clock;
-use crate::rules::access::{AccessRequest, AccessRules, Content, Route};
-use crate::rules::packages::is_unexpected_web_page;
-use crate::upstream::{
-    HostLimits, ListenAddress, Request, Requester, UpstreamComponents, UpstreamResponse, is_refusal_of_required_file,
-};
 
 /// Only a connection whose body has been read can be reused, so an unwanted body is read up to this length.
 pub(super) const DISCARDED_BYTES_MAX: usize = 16 * 1024;

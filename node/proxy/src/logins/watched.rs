@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use imirror_base::config::{self, ClientNetwork};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_store::run_blocking;
 use parking_lot::Mutex;
 
 use super::login::{FileVersions, LoadedLogin, LoginError, LoginFiles, file_versions};
-use crate::config::{self, ClientNetwork};
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Clock;
-use crate::store::run_blocking;
 
 pub(super) struct WatchedLogin {
     name: String,

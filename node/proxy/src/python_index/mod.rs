@@ -11,31 +11,31 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_base::fault::{Cause, Fault, is_temporary_failure};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
 use imirror_common::index_page::{
     INDEX_PAGE_BYTES_MAX, LinkDestination, LinkFragments, PageRewriteError, REWRITTEN_PAGE_BYTES_MAX, decompress_page,
     rewrite_links,
 };
-
-use crate::content::{Digest, Url, is_same_origin};
-use crate::family::{ContentClass, ExpectedContent, VersionSelector};
-use crate::fault::{Cause, Fault, is_temporary_failure};
-use crate::fetch::{
+use imirror_content::family::{ContentClass, ExpectedContent, VersionSelector};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
+use imirror_content::rules::copies::Requirement;
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::rules::version::conditional_headers;
+use imirror_content::rules::{FetchPurpose, hops, may_select_content, packages};
+use imirror_content::{Digest, Url, is_same_origin};
+use imirror_fetch::{
     BufferedResponse, Download, FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, Fetcher, NodeHandles,
     PeerFetcher, SharedOutcome, copy_into_cache, read_small_response,
 };
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::proxy::privacy::has_credentials;
-use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, ProxyResponse, Responder, StoredContent};
-use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
-use crate::rules::copies::Requirement;
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::outcome::Outcome;
-use crate::rules::packages::RequestDirectives;
-use crate::rules::version::conditional_headers;
-use crate::rules::{FetchPurpose, hops, may_select_content, packages};
-use crate::store::{CacheEntry, NewObjectMetadata, Store};
-use crate::upstream::{Request, UpstreamClient, UpstreamResponse};
+use imirror_store::{CacheEntry, NewObjectMetadata, Store};
+use imirror_upstream::{Request, UpstreamClient, UpstreamResponse};
+
+use crate::privacy::has_credentials;
+use crate::{ClientRequest, GeneratedCacheEntryKind, ProxyResponse, Responder, StoredContent};
 
 /// The `Accept` values that are sent upstream for installers that support JSON and for those that support only HTML.
 const ACCEPT_HEADER_PREFERRING_JSON: &str =
@@ -65,7 +65,7 @@ pub struct PythonIndexPages {
 }
 
 impl PythonIndexPages {
-    pub(crate) fn new(node: &NodeHandles, fetch: &FetchComponents, responder: Arc<Responder>) -> Arc<Self> {
+    pub fn new(node: &NodeHandles, fetch: &FetchComponents, responder: Arc<Responder>) -> Arc<Self> {
         Arc::new(Self {
             responder,
             store: node.store.clone(),

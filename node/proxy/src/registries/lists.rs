@@ -3,12 +3,12 @@
 
 use http::HeaderValue;
 use http::header::{Entry, LINK};
+use imirror_base::fault::Fault;
 use imirror_common::registry::registry_path_on_node;
+use imirror_content::Url;
+use imirror_upstream::resolve_reference;
 
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
-use crate::upstream::resolve_reference;
+use crate::{ClientRequest, Proxy, ProxyResponse};
 
 /// Returns one page of a registry's list of tags or referrers.
 pub(super) async fn serve_tag_or_referrer_list(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {

@@ -3,13 +3,13 @@
 
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use imirror_base::fault::{Cause, Fault};
 use imirror_common::hashing::digest_of;
 use imirror_common::registry::manifest_media_type;
+use imirror_content::Digest;
+use imirror_content::family::RegistryPath;
 
-use crate::content::Digest;
-use crate::family::RegistryPath;
-use crate::fault::{Cause, Fault};
-use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
+use crate::{ClientRequest, Proxy, ProxyResponse};
 
 /// Returns the manifest with this digest, which the URL names. A damaged copy in the cache is replaced.
 pub(super) async fn serve_manifest_by_digest(

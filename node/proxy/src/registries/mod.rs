@@ -20,15 +20,16 @@ use imirror_common::registry::CONTENT_DIGEST_HEADER;
 
 pub use imirror_common::registry::RegistryRequest;
 
-use crate::cluster::site::Site;
-use crate::content::{Digest, Url};
-use crate::family::{RegistryPath, ResourceKind};
-use crate::fetch::{FetchComponents, FetchPlanner, NodeHandles, PeerFetcher};
-use crate::proxy::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
-use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::outcome::Outcome;
-use crate::store::Store;
-use crate::upstream::{HostHealth, UpstreamClient, registry_key};
+use imirror_cluster::site::Site;
+use imirror_content::family::{RegistryPath, ResourceKind};
+use imirror_content::rules::hops::NodeHeaderIdentity;
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::{Digest, Url};
+use imirror_fetch::{FetchComponents, FetchPlanner, NodeHandles, PeerFetcher};
+use imirror_store::Store;
+use imirror_upstream::{HostHealth, UpstreamClient, registry_key};
+
+use crate::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
 
 /// Serves the manifests, blobs and lists of container registries.
 pub struct RegistryCache {

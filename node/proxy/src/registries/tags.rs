@@ -8,18 +8,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::fault::{Cause, Fault, is_temporary_failure};
+use imirror_content::family::{ContentClass, ExpectedContent, RegistryPath, VersionSelector};
+use imirror_content::repository::ResolvedUrl;
+use imirror_content::rules::FetchPurpose;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_content::{Digest, Url};
+use imirror_fetch::default_request_headers;
+use imirror_store::{CacheEntry, CachedResponseHead};
+use imirror_upstream::{Request, UpstreamResponse};
 
 use super::{CONTENT_DIGEST_HEADER, RegistryCache, digest_header, manifest};
-use crate::content::{Digest, Url};
-use crate::family::{ContentClass, ExpectedContent, RegistryPath, VersionSelector};
-use crate::fault::{Cause, Fault, is_temporary_failure};
-use crate::fetch::default_request_headers;
-use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, ProxyResponse, ResponseContent};
-use crate::repository::ResolvedUrl;
-use crate::rules::FetchPurpose;
-use crate::rules::packages::RequestDirectives;
-use crate::store::{CacheEntry, CachedResponseHead};
-use crate::upstream::{Request, UpstreamResponse};
+use crate::{ClientRequest, GeneratedCacheEntryKind, ProxyResponse, ResponseContent};
 
 /// How long to wait for the registry if the manifest that the tag last resolved to is cached. After the timeout, that
 /// manifest is served.

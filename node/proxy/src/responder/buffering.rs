@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH};
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::rules::copies::{Requirement, UpstreamResult, after_revalidation};
+use imirror_content::rules::outcome::Outcome;
+use imirror_fetch::Download;
 
 use super::Responder;
-use crate::fault::{Cause, Fault};
-use crate::fetch::Download;
-use crate::proxy::{ClientRequest, ProxyResponse, ResponseContent, StoredContent};
-use crate::rules::copies::{Requirement, UpstreamResult, after_revalidation};
-use crate::rules::outcome::Outcome;
+use crate::{ClientRequest, ProxyResponse, ResponseContent, StoredContent};
 
 impl Responder {
     /// Reads all of `content`, whichever ranges were selected, and returns its chunks without copying them.
@@ -44,7 +44,7 @@ impl Responder {
     ///
     /// # Errors
     /// See `read_whole_body`.
-    pub(crate) async fn buffer_body(&self, response: &mut ProxyResponse, max: u64) -> Result<Bytes, Fault> {
+    pub async fn buffer_body(&self, response: &mut ProxyResponse, max: u64) -> Result<Bytes, Fault> {
         let bytes = Bytes::from(self.read_whole_body(&mut response.content, max).await?.concat());
         response.headers.remove(ACCEPT_RANGES);
         response.headers.insert(CONTENT_LENGTH, bytes.len().into());

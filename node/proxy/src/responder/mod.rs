@@ -8,30 +8,30 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::header::{AGE, DATE, VIA};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_cluster::site::Site;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, ExpectedContent, classify_url};
+use imirror_content::rules::copies::{Permit, Requirement, UpstreamResult, after_revalidation};
+use imirror_content::rules::hops::{NodeHeaderIdentity, append_via};
+use imirror_content::rules::outcome::{Outcome, SquidHierarchy};
+use imirror_content::rules::ranges::partial_length;
+use imirror_content::rules::{self, cross_server};
+use imirror_fetch::{AcceptedOffer, BufferedResponse, Download, NodeHandles, OpenedDownload, facts_of_entry};
 use imirror_protocol::NodeId;
+use imirror_snapshots::{ClientRefreshes, ServedMetadata};
+use imirror_store::Store;
+use imirror_telemetry::Telemetry;
+use imirror_upstream::UpstreamResponse;
 
 use super::privacy::name_failed_private_request;
 use super::response::{CACHE_STATUS, response_headers_from_cached, set_content_length};
 use super::{ClientRequest, ProxyResponse, ResponseContent, StoredContent};
-use crate::cluster::site::Site;
-use crate::content::Url;
-use crate::family::{ContentClass, ExpectedContent, classify_url};
-use crate::fault::Fault;
-use crate::fetch::{AcceptedOffer, BufferedResponse, Download, NodeHandles, OpenedDownload, facts_of_entry};
-use crate::os::clock::Clock;
-use crate::rules::copies::{Permit, Requirement, UpstreamResult, after_revalidation};
-use crate::rules::hops::{NodeHeaderIdentity, append_via};
-use crate::rules::outcome::{Outcome, SquidHierarchy};
-use crate::rules::ranges::partial_length;
-use crate::rules::{self, cross_server};
-use crate::snapshots::{ClientRefreshes, ServedMetadata};
-use crate::store::Store;
-use crate::telemetry::Telemetry;
-use crate::upstream::UpstreamResponse;
 use select::apply_conditions_and_ranges;
 
 /// Builds responses, and records what they have served.
-pub(crate) struct Responder {
+pub struct Responder {
     store: Store,
     site: Site,
     hops: Arc<NodeHeaderIdentity>,
@@ -221,7 +221,7 @@ impl Responder {
     ///
     /// # Errors
     /// Returns `ForwardingLoop` if the request is in a loop.
-    pub(crate) fn check_for_forwarding_loop(&self, headers: &HeaderMap) -> Result<(), Fault> {
+    pub fn check_for_forwarding_loop(&self, headers: &HeaderMap) -> Result<(), Fault> {
         self.hops.check_for_loop(headers, |name| self.site.has_peer_named(name))
     }
 

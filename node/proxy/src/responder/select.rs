@@ -2,14 +2,14 @@
 
 use http::header::{CONTENT_RANGE, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_content::rules::conditional::{self, PreconditionResult};
+use imirror_content::rules::outcome::Outcome;
+use imirror_content::rules::ranges::{RequestedRanges, requested_ranges};
+use imirror_content::rules::resume::ContentRange;
+use imirror_store::CachedResponseHead;
 
-use crate::proxy::response::set_content_length;
-use crate::proxy::{ClientRequest, ProxyResponse, RemainingBodySegments, ResponseContent, range};
-use crate::rules::conditional::{self, PreconditionResult};
-use crate::rules::outcome::Outcome;
-use crate::rules::ranges::{RequestedRanges, requested_ranges};
-use crate::rules::resume::ContentRange;
-use crate::store::CachedResponseHead;
+use crate::response::set_content_length;
+use crate::{ClientRequest, ProxyResponse, RemainingBodySegments, ResponseContent, range};
 
 /// The status, headers and body segments that were selected for a request.
 pub(super) struct SelectedResponseParts {
@@ -125,10 +125,10 @@ fn select_parts(
 #[cfg(test)]
 mod tests {
     use http::header::RANGE;
+    use imirror_content::Url;
+    use imirror_upstream::Requester;
 
     use super::*;
-    use crate::content::Url;
-    use crate::upstream::Requester;
 
     #[test]
     fn multi_range_response_has_one_content_type_header() {

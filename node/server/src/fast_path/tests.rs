@@ -4,36 +4,35 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use http::Uri;
+use imirror_base::config::{self, ClientNetwork, FreshnessWindow};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_cluster::site_keys::SiteSigningKeys;
+use imirror_content::Url;
+use imirror_content::family::{cache_key_url, classify_url};
+use imirror_fetch::FetchComponents;
+use imirror_fetch::fixtures::handles_caching_in;
+use imirror_protocol::token::Token;
+use imirror_proxy::logins::Logins;
+use imirror_proxy::python_index::PythonIndexPages;
+use imirror_proxy::registries::RegistryCache;
+use imirror_proxy::{ClientRequest, Proxy};
+use imirror_snapshots::RepositorySnapshots;
+use imirror_store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
+use imirror_telemetry::metrics::{self, PeerTrafficCounters};
+use imirror_telemetry::status::{self, Health};
+use imirror_upstream::Requester;
+use imirror_upstream::mirror_lists::{CountmeReporter, MirrorListRefresher};
+use imirror_web::fixtures::FakeNode;
 use proptest::prelude::*;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
-use imirror_protocol::token::Token;
-
 use super::*;
-use crate::cluster::site_keys::SiteSigningKeys;
-use crate::config::{self, ClientNetwork, FreshnessWindow};
-use crate::content::Url;
-use crate::family::{cache_key_url, classify_url};
-use crate::fetch::FetchComponents;
-use crate::fetch::fixtures::handles_caching_in;
-use crate::logins::Logins;
-use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::proxy::{ClientRequest, Proxy};
-use crate::python_index::PythonIndexPages;
-use crate::registries::RegistryCache;
-use crate::server::client::ClientService;
-use crate::server::redirected::HostIsNodeCache;
-use crate::snapshots::RepositorySnapshots;
-use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
-use crate::telemetry::metrics::{self, PeerTrafficCounters};
-use crate::telemetry::status::{self, Health};
-use crate::upstream::Requester;
-use crate::web::fixtures::FakeNode;
+use crate::client::ClientService;
+use crate::redirected::HostIsNodeCache;
 
 /// The sizes of the test objects, one for each way of serving: from memory, memory-mapped without a page cache check,
 /// memory-mapped with that check, at the fast path's size limit, and one byte above that limit.

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_base::config::{self, ClientAddressForwarding};
+use imirror_base::fault::{Cause, Fault};
+use imirror_upstream::Connector;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::head::RawMessageHeaders;
-use crate::config::{self, ClientAddressForwarding};
-use crate::fault::{Cause, Fault};
-use crate::upstream::Connector;
 
 /// Timeout for connecting to the central proxy, and for responses that the proxy can produce without contacting a
 /// server. The timeout is short, so that a browser can soon show an error page or try another proxy.
@@ -181,9 +181,9 @@ pub(super) fn client_addresses_for_central_proxy(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::clock::Clock;
-    use crate::rules::access::AccessRules;
-    use crate::upstream::{ListenAddress, UpstreamComponents};
+    use imirror_base::os::clock::Clock;
+    use imirror_content::rules::access::AccessRules;
+    use imirror_upstream::{ListenAddress, UpstreamComponents};
 
     fn central_proxy_client(client_address: ClientAddressForwarding) -> CentralProxyClient {
         let listen_address = ListenAddress { port: 3142, addresses: Vec::new() };

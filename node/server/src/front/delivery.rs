@@ -8,13 +8,13 @@ use bytes::Bytes;
 use http::header::{LOCATION, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::redirect::{is_followed_redirect, parse_location};
+use imirror_content::Url;
+use imirror_content::rules::access::Route;
+use imirror_upstream::{Request, Requester};
 
 use super::head::RawMessageHeaders;
 use super::login::{copied_headers, has_connection_bound_login};
-use crate::content::Url;
-use crate::rules::access::Route;
-use crate::server::client::ClientService;
-use crate::upstream::{Request, Requester};
+use crate::client::ClientService;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DeliveryCheckResult {

@@ -18,14 +18,14 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use imirror_base::os::sendfile::SendfileStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::head::RawMessageHeaders;
 use super::login::AccessDecisionCacheKeys;
 use super::package::is_public_repository_request;
-use crate::os::sendfile::SendfileStream;
-use crate::server::client::{ClientConnectionState, ClientService, NodeGeneratedErrorMarker, REQUEST_HEAD_BYTES_MAX};
-use crate::server::pipeline::RequestPipeline;
+use crate::client::{ClientConnectionState, ClientService, NodeGeneratedErrorMarker, REQUEST_HEAD_BYTES_MAX};
+use crate::pipeline::RequestPipeline;
 
 /// The maximum number of bytes of pipelined requests that are read while a response is being sent.
 const PIPELINED_REQUEST_BYTES_MAX: usize = 16 * 1024;

@@ -8,13 +8,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_content::KeyHash;
 use quick_cache::sync::Cache;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::exchange::MessageBoundaryTracker;
 use super::head::RawMessageHeaders;
-use crate::content::KeyHash;
-use crate::os::clock::{Clock, Timestamp};
 
 /// How long the node remembers that the central proxy has permitted a client's request. For
 /// comparison, Squid caches a password for two hours.

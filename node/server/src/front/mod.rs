@@ -20,7 +20,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imirror_base::config;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::sendfile::SendfileStream;
+use imirror_base::os::{net, tasks};
 use imirror_common::redirect::REDIRECTS_MAX;
+use imirror_content::{KeyHash, Url};
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
@@ -29,11 +34,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
 use super::client::ClientService;
-use crate::config;
-use crate::content::{KeyHash, Url};
-use crate::fault::{Cause, Fault};
-use crate::os::sendfile::SendfileStream;
-use crate::os::{net, tasks};
 pub use central::CentralProxyClient;
 use delivery::DeliveryCheckResult;
 use exchange::MessageBoundaryTracker;

@@ -2,11 +2,11 @@
 //! packages and repository metadata.
 
 use http::HeaderName;
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_content::rules::carries_credentials;
 
 use super::head::{BodyFraming, RawMessageHeaders};
-use crate::content::Url;
-use crate::family::classify_url;
-use crate::rules::carries_credentials;
 
 /// Returns whether the node serves this request itself instead of relaying it to the central proxy. The node serves
 /// only requests for public packages and repository metadata. A request from another node is always relayed, because

@@ -12,20 +12,20 @@ use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::uri::Uri;
 use http::{HeaderMap, Method, Response, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_cluster::site::Site;
 use imirror_common::node_list::{self, FIXED_LIST_QUERY};
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_content::repository::KnownRepositories;
+use imirror_content::repository::metalink::{REPOMD_PATH, RepomdVersions};
 use imirror_protocol::NodeId;
+use imirror_proxy::target::{ParsedTarget, parse_target, unknown_path_error};
+use imirror_telemetry::NodeDiscoveryMethod;
+use imirror_web::endpoint::{Endpoint, EndpointTarget};
+use imirror_web::response::text_response;
 
 use super::client::ClientService;
-use crate::cluster::site::Site;
-use crate::content::Url;
-use crate::family::classify_url;
-use crate::fault::Fault;
-use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
-use crate::repository::KnownRepositories;
-use crate::repository::metalink::{REPOMD_PATH, RepomdVersions};
-use crate::telemetry::NodeDiscoveryMethod;
-use crate::web::endpoint::{Endpoint, EndpointTarget};
-use crate::web::response::text_response;
 
 /// The maximum length of the imirror version that a client reports in its `User-Agent` header. A longer version is not
 /// recorded.

@@ -3,8 +3,8 @@
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::content::Url;
-use crate::repository::metalink::{RepomdVersion, RepomdVersions};
+use imirror_content::Url;
+use imirror_content::repository::metalink::{RepomdVersion, RepomdVersions};
 
 /// Maximum number of nodes in a mirror list or PAC file. A longer list would not help a client to fail over.
 const LISTED_NODES_MAX: usize = 32;
@@ -226,7 +226,7 @@ mod tests {
         let repomd = RepomdVersions { current: version.clone(), older: vec![version] };
         let text =
             metalink(&example_node_addresses(), "a&b/repodata/repomd.xml", &example_upstream_urls(), Some(&repomd));
-        let read = crate::repository::metalink::parse_mirror_list(text.as_bytes()).unwrap();
+        let read = imirror_content::repository::metalink::parse_mirror_list(text.as_bytes()).unwrap();
         assert_eq!(read.repomd, Some(repomd));
         let mirrors: Vec<_> = read.mirrors.iter().map(ToString::to_string).collect();
         assert_eq!(

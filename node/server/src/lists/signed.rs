@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
+use imirror_base::fault::Fault;
+use imirror_cluster::site::Site;
+use imirror_cluster::site_keys::SiteSigningKeys;
 use imirror_common::node_list::{ListedNode, NODES_PER_LIST_MAX, NodeList, NodeListRequest};
 use imirror_protocol::{NodeId, NodeNetworkInfo};
 use ipnet::IpNet;
 
 use super::NodeListRequester;
 use super::render::reachable_address;
-use crate::cluster::site::Site;
-use crate::cluster::site_keys::SiteSigningKeys;
-use crate::fault::Fault;
 
 /// The nodes of the site that clients may use, from which the signed node list is built.
 #[derive(Debug, Default)]

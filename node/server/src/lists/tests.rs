@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
 
+use imirror_base::config::Repo;
+
 use super::*;
-use crate::config::Repo;
 
 fn example_repositories() -> KnownRepositories {
     let repo = Repo {

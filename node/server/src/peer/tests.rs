@@ -8,26 +8,25 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_base::os::clock::Timestamp;
+use imirror_cluster::description::decode_object_metadata;
+use imirror_cluster::transfer::{
+    self, CompleteObjectTransfer, KnownContentHashes, ObjectRequest, PartialObjectTransfer, PeerResponse,
+    TransferError, TransferErrorKind, TransferTimeouts,
+};
+use imirror_content::family::ContentClass;
+use imirror_content::{Algorithm, Digest, Url};
+use imirror_fetch::fixtures::handles_caching_in;
+use imirror_fetch::{ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, DownloadStarter};
 use imirror_protocol::Key;
+use imirror_store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
+use imirror_upstream::{Requester, UpstreamClient};
 use proptest::prelude::*;
 use tempfile::TempDir;
 use tokio::io::{DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::cluster::description::decode_object_metadata;
-use crate::cluster::transfer::{
-    self, CompleteObjectTransfer, KnownContentHashes, ObjectRequest, PartialObjectTransfer, PeerResponse,
-    TransferError, TransferErrorKind, TransferTimeouts,
-};
-use crate::content::{Algorithm, Digest, Url};
-use crate::family::ContentClass;
-use crate::fetch::fixtures::handles_caching_in;
-use crate::fetch::{ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, DownloadStarter};
-use crate::os::clock::Timestamp;
-use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
-use crate::upstream::Requester;
-use crate::upstream::{self, UpstreamClient};
 
 const REQUESTING_PEER_ID: NodeId = NodeId([1; 16]);
 const OTHER_NODE_ID: NodeId = NodeId([2; 16]);
@@ -114,10 +113,10 @@ impl TestNode {
         digest: Option<Digest>,
     ) -> (DownloadParameters, TcpStream) {
         let url = origin.url();
-        let timeout = upstream::Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
-        let request = upstream::Request {
+        let timeout = imirror_upstream::Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
+        let request = imirror_upstream::Request {
             timeouts: timeout,
-            ..upstream::Request::for_tests(Method::GET, url.clone(), HeaderMap::new())
+            ..imirror_upstream::Request::for_tests(Method::GET, url.clone(), HeaderMap::new())
         };
         let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.accept_and_send_headers(total));
         let metadata = NewObjectMetadata { digest, ..example_object_metadata(url.as_str(), total) };

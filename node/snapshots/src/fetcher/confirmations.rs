@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_content::rules::copies::Requirement;
+use imirror_content::{KeyHash, Url};
+use imirror_fetch::{FetchOutcome, FetchRequest};
+use imirror_store::ObjectId;
 use quick_cache::sync::Cache;
 
 use super::MetadataFetcher;
-use crate::content::{KeyHash, Url};
-use crate::fetch::{FetchOutcome, FetchRequest};
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
-use crate::rules::copies::Requirement;
-use crate::store::ObjectId;
 
 /// A file without a record is revalidated.
 const RECORDS_MAX: usize = 16 * 1024;
@@ -35,7 +35,7 @@ fn url_with_own_period(fetch: &FetchRequest) -> Option<KeyHash> {
 
 impl MetadataFetcher {
     /// Returns the requirement of `fetch`, for which only a confirmation by the client's mirror counts.
-    pub(crate) async fn requirement_for_own_mirror(&self, fetch: FetchRequest) -> Requirement {
+    pub async fn requirement_for_own_mirror(&self, fetch: FetchRequest) -> Requirement {
         let Some(url) = url_with_own_period(&fetch) else { return fetch.needed };
         let stored = self.store.lookup(fetch.key).await.unwrap_or_default();
         let confirmed_at = match self.confirmations.0.get(&url).zip(stored) {

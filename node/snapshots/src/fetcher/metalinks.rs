@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::repository::metalink::RepomdVersions;
+use imirror_content::repository::{ExpectedChecksum, ListedFile};
+use imirror_fetch::{FetchOutcome, FetchRequest, SourceOutcome, find_listed_version};
+use imirror_store::CacheEntry;
+use imirror_telemetry::status::MirrorWeakness;
+
 use super::MetadataFetcher;
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, SourceOutcome, find_listed_version};
-use crate::repository::metalink::RepomdVersions;
-use crate::repository::{ExpectedChecksum, ListedFile};
-use crate::store::CacheEntry;
-use crate::telemetry::status::MirrorWeakness;
 
 impl MetadataFetcher {
     /// Fetches the newest version of `repomd.xml` if the site has it. Otherwise a mirror is asked, because a cached

@@ -8,25 +8,25 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-
-use crate::cluster::site::Site;
-use crate::content::Url;
-use crate::family::classify_url;
-use crate::fetch::{
+use imirror_cluster::site::Site;
+use imirror_content::Url;
+use imirror_content::family::classify_url;
+use imirror_content::repository::{KnownRepositories, KnownRepository, ListedFile, MetadataGenerations};
+use imirror_content::rules::FetchPurpose;
+use imirror_content::rules::packages::RequestDirectives;
+use imirror_fetch::{
     FetchComponents, FetchOutcome, FetchPlanner, FetchRequest, Fetcher, FilePrefetcher, MirrorClient, NodeHandles,
     PeerFetcher, ResponseEvaluator, SharedOutcome, StoredCopies, UsableCopy,
 };
-use crate::mirror_lists::MirrorListRefresher;
-use crate::repository::{KnownRepositories, KnownRepository, ListedFile, MetadataGenerations};
-use crate::rules::FetchPurpose;
-use crate::rules::packages::RequestDirectives;
-use crate::snapshots::switch::MetadataSwitch;
-use crate::store::{CacheEntry, Store};
-use crate::upstream::{HostHealth, UpstreamComponents};
+use imirror_store::{CacheEntry, Store};
+use imirror_upstream::mirror_lists::MirrorListRefresher;
+use imirror_upstream::{HostHealth, UpstreamComponents};
+
+use crate::switch::MetadataSwitch;
 use confirmations::MirrorConfirmations;
 
 /// The entry point for every fetch that can bring new top-level metadata.
-pub(crate) struct MetadataFetcher {
+pub struct MetadataFetcher {
     store: Store,
     site: Site,
     repos: Arc<KnownRepositories>,
@@ -76,7 +76,7 @@ impl MetadataFetcher {
     }
 
     /// Fetches a file, and switches its repository to the next generation if the file is new top-level metadata.
-    pub(crate) fn fetch(self: &Arc<Self>, fetch: FetchRequest) -> BoxFuture<'_, SharedOutcome> {
+    pub fn fetch(self: &Arc<Self>, fetch: FetchRequest) -> BoxFuture<'_, SharedOutcome> {
         let this = self.clone();
         let work = move |request| {
             let this = this.clone();
@@ -96,7 +96,7 @@ impl MetadataFetcher {
 
     /// Replaces the cached `top_level` metadata with the copy that upstream has last sent or confirmed to any server.
     /// This does not contact upstream, and the copy does not count as confirmed now.
-    pub(crate) async fn take_later_version_from_peers(&self, top_level: &Url) {
+    pub async fn take_later_version_from_peers(&self, top_level: &Url) {
         // A metalink chooses the version itself.
         let has_metalink =
             self.repos.find_by_repomd_url(top_level).is_some_and(|it| it.repomd_versions_from_metalink().is_some());
@@ -138,7 +138,7 @@ impl MetadataFetcher {
 
     /// Revalidates top-level metadata if `directives` and its age require that, first on the mirror of the upstream URL
     /// `requested`. Returns `false` if upstream did not give a usable response.
-    pub(crate) async fn revalidate_top_level(
+    pub async fn revalidate_top_level(
         self: &Arc<Self>,
         top_level: &Url,
         requested: Option<&Url>,

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_content::Url;
+use imirror_content::repository::ListedFile;
+use imirror_fetch::{FetchOutcome, FetchRequest, PrefetchThrottle};
+
 use super::MetadataFetcher;
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::fetch::{FetchOutcome, FetchRequest, PrefetchThrottle};
-use crate::repository::ListedFile;
 
 impl MetadataFetcher {
     /// Checks for newer top-level metadata, unless a node of the site has checked within `age`, and prefetches the new
@@ -15,7 +16,7 @@ impl MetadataFetcher {
     ///
     /// # Errors
     /// Fails if upstream is unreachable or does not send valid metadata. The cached version then stays in use.
-    pub(crate) async fn prefetch_top_level_metadata(
+    pub async fn prefetch_top_level_metadata(
         &self,
         top_level: &Url,
         age: Duration,
@@ -66,7 +67,7 @@ impl MetadataFetcher {
     ///
     /// # Errors
     /// Fails if no source has the index, if it does not match its checksum, or if it cannot be cached.
-    pub(crate) async fn prefetch_package_index(
+    pub async fn prefetch_package_index(
         &self,
         package_index: &ListedFile,
         throttle: &Arc<PrefetchThrottle>,

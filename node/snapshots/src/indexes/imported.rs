@@ -7,14 +7,14 @@
 
 use std::sync::Arc;
 
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::repository::{ExpectedChecksum, IMPORTED_PACKAGES_BASE, package_request_url};
+use imirror_content::{Algorithm, Url};
+use imirror_store::CacheEntry;
 use percent_encoding::percent_decode_str;
 
 use super::{IndexDemand, IndexLoader};
-use crate::content::{Algorithm, Url};
-use crate::family::{ContentClass, classify_url};
-use crate::repository::{ExpectedChecksum, IMPORTED_PACKAGES_BASE, package_request_url};
-use crate::snapshots::WaitingRequest;
-use crate::store::CacheEntry;
+use crate::WaitingRequest;
 
 /// Returns the URL under which an imported file with this name is cached, in addition to its digest. Returns `None` if
 /// the file is not a package whose digest a repository would list.

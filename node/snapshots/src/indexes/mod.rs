@@ -12,23 +12,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::tasks;
+use imirror_cluster::site::Site;
+use imirror_content::family::{ContentClass, classify_url, index_identity, package_name_with_arch};
+use imirror_content::repository::{ListedFile, MetadataGenerations};
+use imirror_content::{Digest, Url};
+use imirror_fetch::{ActiveDownloads, FetchComponents, NodeHandles, PeerFetcher, StoredCopies};
 use imirror_protocol::download::timeouts;
+use imirror_store::Store;
 use quick_cache::sync::Cache;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::site::Site;
-use crate::content::{Digest, Url};
-use crate::family::{ContentClass, classify_url, index_identity, package_name_with_arch};
-use crate::fetch::{ActiveDownloads, FetchComponents, NodeHandles, PeerFetcher, StoredCopies};
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::tasks;
-use crate::repository::{ListedFile, MetadataGenerations};
-use crate::snapshots::clients::RepeatedRequests;
-use crate::snapshots::fetcher::MetadataFetcher;
-use crate::snapshots::refreshes::ClientRefreshes;
-use crate::snapshots::{ClientConnection, WaitingRequest};
-use crate::store::Store;
+use crate::clients::RepeatedRequests;
+use crate::fetcher::MetadataFetcher;
+use crate::refreshes::ClientRefreshes;
+use crate::{ClientConnection, WaitingRequest};
 
 pub use imported::imported_package_url;
 
@@ -131,7 +131,7 @@ impl IndexLoader {
             refreshes,
             trusts_peers: node.options.trusts_peers,
             attempts: Cache::new(REMEMBERED_INDEX_ATTEMPTS_MAX),
-            unverified_requests: RepeatedRequests::new(),
+            unverified_requests: RepeatedRequests::default(),
             patching_slot: Semaphore::new(1),
         })
     }

@@ -10,18 +10,18 @@ use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 
 use http::HeaderMap;
+use imirror_base::os::tasks;
+use imirror_content::family::pdiff::{ListedPatch, PatchList, locate_patched_index};
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::repository::patching::{PATCH_BYTES_MAX, apply_patches};
+use imirror_content::repository::{ExpectedChecksum, ListedFile};
+use imirror_content::rules::packages;
+use imirror_content::{Digest, KeyHash, Url};
+use imirror_fetch::FetchRequest;
+use imirror_store::{Blob, CacheEntry, NewObjectMetadata, PartialObject, WritePurpose};
 
 use super::IndexLoader;
-use crate::content::{Digest, KeyHash, Url};
-use crate::family::pdiff::{ListedPatch, PatchList, locate_patched_index};
-use crate::family::{ContentClass, classify_url};
-use crate::fetch::FetchRequest;
-use crate::os::tasks;
-use crate::repository::patching::{PATCH_BYTES_MAX, apply_patches};
-use crate::repository::{ExpectedChecksum, ListedFile};
-use crate::rules::packages;
-use crate::snapshots::verification::read_metadata_into_memory;
-use crate::store::{Blob, CacheEntry, NewObjectMetadata, PartialObject, WritePurpose};
+use crate::verification::read_metadata_into_memory;
 
 /// How many versions the node's copy of an index can be behind. Debian keeps the patches for 56 versions.
 const VERSIONS_BEHIND_MAX: usize = 64;

@@ -10,13 +10,13 @@ use std::process::{Command, ExitCode};
 use anyhow::Context;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use imirror_base::config::LoadedConfig;
 use imirror_common::privacy::redact_login;
+use imirror_content::family::{PackageManagerInfo, package_managers};
+use imirror_web::setup;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::{UsageError, local_node_address, running_node_addresses, write_stdout};
-use crate::config::LoadedConfig;
-use crate::family::{PackageManagerInfo, package_managers};
-use crate::web::setup;
 
 #[derive(Debug, Args)]
 pub(super) struct ClientConfigArgs {

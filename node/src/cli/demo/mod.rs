@@ -13,8 +13,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::future::select_all;
+use imirror_base::config::LoadedConfig;
+use imirror_base::os::tasks;
+use imirror_cluster::identity;
 use imirror_common::node_list::{HOST_NAME_HEADER, MACHINE_PATH};
 use imirror_protocol::token::Token;
+use imirror_telemetry::text::quote_for_shell;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use socket2::{Domain, Socket, Type};
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,10 +29,6 @@ use super::http_client::{self, NodeResponse};
 use super::progress::ProgressDisplay;
 use super::screen::format_bytes;
 use super::write_stdout;
-use crate::cluster::identity;
-use crate::config::LoadedConfig;
-use crate::os::tasks;
-use crate::telemetry::text::quote_for_shell;
 use mirror::{Mirror, MirrorFile, UPLINK_MBIT_PER_SECOND};
 use nodes::{DemoNode, NODE_NAMES};
 
@@ -77,7 +77,7 @@ fn invitation(first: &DemoNode, dir: &Path, token: &Token) -> String {
 pub(super) fn run_node(config: LoadedConfig) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     super::log::init_logging(None)?;
-    crate::daemon::run(config)
+    imirror_daemon::run(config)
 }
 
 /// Runs the three upgrades, prints their results, and returns the nodes after restarting the stopped one.

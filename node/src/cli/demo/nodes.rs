@@ -8,11 +8,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use imirror_base::os::tasks;
+use imirror_telemetry::status::Status;
+use imirror_web::endpoint::Endpoint;
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::os::tasks;
-use crate::telemetry::status::Status;
-use crate::web::endpoint::Endpoint;
 
 pub(super) const NODE_NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 

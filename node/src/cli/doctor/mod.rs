@@ -13,20 +13,20 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
+use imirror_base::config::{Config, LoadedConfig};
+use imirror_base::os::clock::Clock;
+use imirror_base::os::disk::{self, DiskSpace};
+use imirror_content::repository::signature;
+use imirror_content::rules::access::AccessRules;
+use imirror_server::front::CentralProxyClient;
+use imirror_telemetry::status::{ProblemKind, SiteStatus};
+use imirror_telemetry::text::replace_control_characters;
+use imirror_upstream::{ListenAddress, UpstreamComponents};
 use serde::Serialize;
 
 use super::screen::format_bytes;
 use super::{control, detect, install, readers, site};
 use crate::cli::install::apt_cacher_ng;
-use crate::config::{Config, LoadedConfig};
-use crate::os::clock::Clock;
-use crate::os::disk::{self, DiskSpace};
-use crate::repository::signature;
-use crate::rules::access::AccessRules;
-use crate::server::front::CentralProxyClient;
-use crate::telemetry::status::{ProblemKind, SiteStatus};
-use crate::telemetry::text::replace_control_characters;
-use crate::upstream::{ListenAddress, UpstreamComponents};
 pub(super) use uplink::check_parent_proxy;
 
 /// The lowest open file limit that `imirror doctor` accepts without a note. This many descriptors cover the upstream
@@ -525,7 +525,7 @@ fn responds_over_udp(other: SocketAddr, packet: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{self, CommandLineOverrides, ProcessEnvironment};
+    use imirror_base::config::{self, CommandLineOverrides, ProcessEnvironment};
 
     fn test_config(settings: &[(&str, &str)]) -> Config {
         let environment =

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use if_addrs::Interface;
+use imirror_base::config::Config;
+use imirror_cluster::discovery;
 
 use super::{Finding, note_finding, ok_finding, warning_finding};
-use crate::cluster::discovery;
-use crate::config::Config;
 
 /// The groups and the port of multicast DNS (RFC 6762, section 3).
 const MDNS_GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use imirror_base::os::clock::Clock;
+use imirror_telemetry::status::{Health, Problem, ProblemKind, SiteStatus, Status};
+use imirror_web::endpoint::Endpoint;
+
 use super::{Finding, Verdict, failure_finding, ok_finding};
 use crate::cli::control;
-use crate::os::clock::Clock;
-use crate::telemetry::status::{Health, Problem, ProblemKind, SiteStatus, Status};
-use crate::web::endpoint::Endpoint;
 
 /// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
 const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +60,7 @@ fn finding_for(problem: &Problem) -> Finding {
 mod tests {
     use super::super::format_findings;
     use super::*;
-    use crate::telemetry::status::{DownNode, NodeDownReason, NodeOfOtherSite, PeerStatusReport};
+    use imirror_telemetry::status::{DownNode, NodeDownReason, NodeOfOtherSite, PeerStatusReport};
 
     #[test]
     fn each_health_problem_has_advice() {

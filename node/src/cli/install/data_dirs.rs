@@ -6,11 +6,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use imirror_base::config::Config;
+use imirror_base::os::data_dirs::DirectoryKind;
 use imirror_protocol::token::Token;
 
 use super::SERVICE_DIRS;
-use crate::config::Config;
-use crate::os::data_dirs::DirectoryKind;
 
 /// A directory in which a node has files.
 pub(super) struct DataDir {

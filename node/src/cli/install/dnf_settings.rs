@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use imirror_base::config::units::DEFAULT_HTTP_PROXY_PORT;
 use imirror_common::proxy_url::ProxyUrl;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-
-use crate::config::units::DEFAULT_HTTP_PROXY_PORT;
 
 const DROP_IN_DIRS: [&str; 2] = ["usr/share/dnf5/libdnf.conf.d", "etc/dnf/libdnf5.conf.d"];
 const OVERRIDE_DIRS: [&str; 2] = ["usr/share/dnf5/repos.override.d", "etc/dnf/repos.override.d"];

@@ -8,13 +8,13 @@ use clap::Command;
 use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use imirror_base::config;
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
+use imirror_web::setup;
 
 use super::SERVICE_DIRS;
 use super::machine::{SERVICE_USER, User};
-use crate::config;
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
-use crate::web::setup;
 
 pub(super) const INSTALLED_BINARY_PATH: &str = "/usr/bin/imirror";
 pub(in crate::cli) const SYSTEMD_UNIT_PATH: &str = "/usr/lib/systemd/system/imirror.service";

@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use imirror_base::os::process;
 use rustix::fs::Access;
 use rustix::io::Errno;
 
 use super::files::INSTALLED_BINARY_PATH;
-use crate::os::process;
 
 /// The timeout for system tools such as `systemctl`. The timeout is long because `systemctl restart` waits until the
 /// node is ready, and a node that has lost its cache index may first have to read the whole cache.

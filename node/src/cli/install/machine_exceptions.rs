@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use imirror_base::config::{ParentProxy, ProcessEnvironment, no_proxy};
+
 use super::dnf_settings::DnfSettings;
 use super::machine::command_output;
 use super::machine_proxy::{APT, DNF, ENVIRONMENT, ENVIRONMENT_FILE, MachineProxy, assignments, servers_in};
-use crate::config::{ParentProxy, ProcessEnvironment, no_proxy};
 
 /// This machine's exceptions to one proxy.
 #[derive(Debug, Default)]
@@ -60,7 +61,7 @@ fn direct_hosts_of_apt(settings: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::units::parse_parent_proxy;
+    use imirror_base::config::units::parse_parent_proxy;
 
     #[test]
     fn direct_hosts_are_found_in_the_settings_of_apt() {

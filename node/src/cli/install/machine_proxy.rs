@@ -6,13 +6,13 @@ use std::io::Read;
 use std::net::ToSocketAddrs;
 use std::path::Path;
 
+use imirror_base::config::units::DEFAULT_HTTP_PROXY_PORT;
+use imirror_base::config::{PROXY_VARIABLES, ParentProxy, ProcessEnvironment};
 use imirror_common::proxy_url::ProxyUrl;
+use imirror_content::Url;
 
 use super::dnf_settings::DnfSettings;
 use super::machine::command_output;
-use crate::config::units::DEFAULT_HTTP_PROXY_PORT;
-use crate::config::{PROXY_VARIABLES, ParentProxy, ProcessEnvironment};
-use crate::content::Url;
 
 // These are the sources of proxy settings, with the names that they have in messages.
 pub(super) const APT: &str = "apt";

@@ -22,16 +22,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::{Args, Command};
+use imirror_base::config::{CommandLineOverrides, Config, LoadedConfig, SettingsCopy, no_proxy};
 use imirror_protocol::token::Token;
+use imirror_telemetry::status::{SiteStatus, Status};
+use imirror_telemetry::text::quote_for_shell;
+use imirror_web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
+use imirror_web::endpoint::Endpoint;
+use imirror_web::setup;
 use rustix::fs::Mode;
 
 use super::{control, doctor, readers, request_node_api, site, site_settings};
-use crate::config::{CommandLineOverrides, Config, LoadedConfig, SettingsCopy, no_proxy};
-use crate::telemetry::status::{SiteStatus, Status};
-use crate::telemetry::text::quote_for_shell;
-use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
-use crate::web::endpoint::Endpoint;
-use crate::web::setup;
 use data_dirs::DataDir;
 use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
 pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically, write_secret_file};
@@ -173,7 +173,7 @@ impl StateBeforeInstall {
 /// installation is rolled back. The settings in `flags` are saved for the service.
 pub(super) fn install(command: &Command, options: &InstallArgs, flags: CommandLineOverrides) -> anyhow::Result<String> {
     if options.apply_role {
-        let loaded = crate::config::load(&flags, &crate::config::ProcessEnvironment::capture())?;
+        let loaded = imirror_base::config::load(&flags, &imirror_base::config::ProcessEnvironment::capture())?;
         return workstation::apply_role(&loaded.config).map(|()| String::new());
     }
     if options.convert_apt_cacher_ng {
@@ -482,11 +482,11 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
         (loaded.config.address_for_own_machine().to_string(), next_step.to_owned())
     } else {
         let address = super::local_node_address(loaded);
-        let key = saved_token.as_ref().and_then(|token| crate::cluster::site_keys::site_public_key(token).ok());
+        let key = saved_token.as_ref().and_then(|token| imirror_cluster::site_keys::site_public_key(token).ok());
         let command = key.map_or("sudo imirror site show".into(), |key| setup::setup_command(&address, key));
         let mut next_step = format!("Set up a client:  {command}");
         let listen = loaded.config.listen.ip();
-        let own = if listen.is_unspecified() { crate::os::net::primary_own_address() } else { Some(listen) };
+        let own = if listen.is_unspecified() { imirror_base::os::net::primary_own_address() } else { Some(listen) };
         if let Some(advice) = own.and_then(|own| loaded.config.clients.advice_for_own_subnet(own)) {
             next_step = format!("{advice}\n{next_step}");
         }

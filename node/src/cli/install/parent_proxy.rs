@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use anyhow::bail;
 use futures_util::future::join_all;
+use imirror_base::config::{CommandLineOverrides, Config, LoadedConfig, no_proxy};
+use imirror_base::os::net;
+use imirror_content::Url;
+use imirror_telemetry::status::{ParentProxyCheck, Status};
+use imirror_telemetry::text::quote_for_shell;
+use imirror_web::endpoint::Endpoint;
 
 use super::files::ReplacedFiles;
 use super::machine_exceptions::MachineExceptions;
 use super::machine_proxy::{MachineProxy, repository_servers};
 use super::settings;
 use crate::cli::{detect, doctor, request_node_api};
-use crate::config::{CommandLineOverrides, Config, LoadedConfig, no_proxy};
-use crate::content::Url;
-use crate::os::net;
-use crate::telemetry::status::{ParentProxyCheck, Status};
-use crate::telemetry::text::quote_for_shell;
-use crate::web::endpoint::Endpoint;
 
 pub(super) const PROXY_KEY: &str = "upstream.proxy";
 const DIRECT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);

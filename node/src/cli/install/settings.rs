@@ -6,6 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use imirror_base::config::{
+    self, CacheSize, CommandLineOverrides, Config, LoadedConfig, ProcessEnvironment, SavedSettings,
+};
+use imirror_base::os::disk;
 
 use super::SERVICE_DIRS;
 use super::files::{ReplacedFiles, write_file_atomically};
@@ -13,8 +17,6 @@ use super::machine::{SERVICE_USER, User};
 use super::parent_proxy::running_node_status;
 use crate::cli::screen::format_bytes;
 use crate::cli::{UsageError, sanitise_for_terminal};
-use crate::config::{self, CacheSize, CommandLineOverrides, Config, LoadedConfig, ProcessEnvironment, SavedSettings};
-use crate::os::disk;
 
 /// `deploy/tmpfiles.d/imirror.conf` sets the group of this file in a disk image.
 const SETTINGS_PATH: &str = "/etc/imirror/conf.d/install.toml";

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use imirror_base::os::data_dirs::DirectoryKind;
+use imirror_base::os::disk;
 use rustix::net::UCred;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, kill_process};
 
 use super::machine::{self, User};
 use crate::cli::screen::format_bytes;
-use crate::os::data_dirs::DirectoryKind;
-use crate::os::disk;
 
 /// The service's state and cache directories. Each is paired with the directory, relative to a user's home, that a
 /// manually started node uses for the same purpose.

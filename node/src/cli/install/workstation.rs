@@ -9,17 +9,17 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use clap::Command;
+use imirror_base::config::Config;
+use imirror_cluster::{identity, site_keys};
 use imirror_common::hashing::sha256_hex;
 use imirror_protocol::token::Token;
+use imirror_web::setup;
 
 use super::files::{self, ReplacedFiles, write_file_atomically};
 use super::machine::{SERVICE_USER, run_system_tool};
 use super::{InstallArgs, SERVICE_UNIT_NAME};
 use crate::cli::client_config::embedded_setup_script;
 use crate::cli::site;
-use crate::cluster::{identity, site_keys};
-use crate::config::Config;
-use crate::web::setup;
 
 const ROLE_FILE: &str = "etc/imirror/conf.d/workstation.toml";
 const ROLE_FILE_TEXT: &str = "role = \"workstation\"\n";

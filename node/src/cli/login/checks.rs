@@ -5,11 +5,11 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use http::StatusCode;
+use imirror_base::config::{Config, Login};
+use imirror_content::Url;
+use imirror_proxy::logins::{BaseUrl, LoadedLogin, test_login};
 
 use crate::cli::{UsageError, install};
-use crate::config::{Config, Login};
-use crate::content::Url;
-use crate::logins::{BaseUrl, LoadedLogin, test_login};
 
 /// The directories that `ProtectHome` and `PrivateTmp` hide from the service.
 const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];

@@ -11,7 +11,15 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
+use imirror_base::config::{
+    self, ClientNetwork, CommandLineOverrides, Config, LoadedConfig, Login, ProcessEnvironment, units,
+};
+use imirror_base::os::clock::Clock;
 use imirror_common::privacy::redact_secrets_in_urls;
+use imirror_content::Url;
+use imirror_proxy::logins::{LoadedLogin, LoginFiles};
+use imirror_telemetry::status::{Health, Status};
+use imirror_web::endpoint::Endpoint;
 use rustix::fs::Mode;
 use serde::Serialize;
 
@@ -19,14 +27,6 @@ use super::{
     OutputFormat, UsageError, control, install, parse_node_response, print_text_or_json, sanitise_for_terminal, site,
     write_stdout,
 };
-use crate::config::{
-    self, ClientNetwork, CommandLineOverrides, Config, LoadedConfig, Login, ProcessEnvironment, units,
-};
-use crate::content::Url;
-use crate::logins::{LoadedLogin, LoginFiles};
-use crate::os::clock::Clock;
-use crate::telemetry::status::{Health, Status};
-use crate::web::endpoint::Endpoint;
 
 /// Red Hat's `redhat.repo` lists all repositories of an account, and can exceed a megabyte.
 const INPUT_BYTES_MAX: usize = 8 << 20;

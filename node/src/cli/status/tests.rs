@@ -1,5 +1,6 @@
+use imirror_telemetry::status::PrefetcherStatus;
+
 use super::*;
-use crate::telemetry::status::PrefetcherStatus;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 

@@ -2,17 +2,17 @@
 //! larger terminals get a taller chart and more rows. Information is never conveyed by colour alone.
 
 use crossterm::style::{Color, StyledContent, Stylize, style};
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::history::ChartTimeSpan;
+use imirror_telemetry::status::DailyAndAllTimeTraffic;
+use imirror_telemetry::text::replace_control_characters;
+use imirror_web::web_ui::table::text::TextLayout;
+use imirror_web::web_ui::table::{Severity, Table};
 use unicode_truncate::UnicodeTruncateStr;
 
 use super::model::{PanelState, StatusSnapshot, ViewState};
 use super::panels::PANELS;
 use crate::cli::screen::{format_bytes, format_duration, format_percent, truncate};
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::ChartTimeSpan;
-use crate::telemetry::status::DailyAndAllTimeTraffic;
-use crate::telemetry::text::replace_control_characters;
-use crate::web::web_ui::table::text::TextLayout;
-use crate::web::web_ui::table::{Severity, Table};
 
 /// The minimum terminal size for a readable screen.
 const TERMINAL_WIDTH_MIN: usize = 40;

@@ -16,14 +16,14 @@ use crossterm::style::Print;
 use crossterm::terminal::{self, Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen};
 use crossterm::{cursor, execute, queue};
 use futures_util::StreamExt;
+use imirror_base::os::clock::Clock;
+use imirror_base::os::tasks;
+use imirror_telemetry::history::ChartTimeSpan;
+use imirror_web::endpoint::Endpoint;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
 use super::{UsageError, control};
-use crate::os::clock::Clock;
-use crate::os::tasks;
-use crate::telemetry::history::ChartTimeSpan;
-use crate::web::endpoint::Endpoint;
 use draw::Theme;
 use model::{KeyAction, StatusSnapshot, ViewState};
 

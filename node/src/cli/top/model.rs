@@ -4,13 +4,13 @@
 use std::cmp::Reverse;
 
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::history::{ChartTimeSpan, TrafficRateSeries};
+use imirror_telemetry::status::{Health, Status};
+use imirror_web::web_ui::SiteSnapshot;
+use imirror_web::web_ui::table::Table;
 
 use super::panels::PANELS;
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries};
-use crate::telemetry::status::{Health, Status};
-use crate::web::web_ui::SiteSnapshot;
-use crate::web::web_ui::table::Table;
 
 /// The status, health and traffic history that `imirror top` received in one poll of the node.
 #[derive(Debug, Clone)]

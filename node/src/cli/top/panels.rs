@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use imirror_content::family::display_name;
+use imirror_telemetry::status::PrefetcherStatus;
+use imirror_web::web_ui::table::Column::Text;
+use imirror_web::web_ui::table::{Cell, Severity, Table};
+use imirror_web::web_ui::{self, SiteSnapshot};
+
 use crate::cli::screen::{format_bytes, format_duration};
-use crate::family::display_name;
-use crate::telemetry::status::PrefetcherStatus;
-use crate::web::web_ui::table::Column::Text;
-use crate::web::web_ui::table::{Cell, Severity, Table};
-use crate::web::web_ui::{self, SiteSnapshot};
 
 pub(super) struct Panel {
     pub(super) title: &'static str,

@@ -1,12 +1,12 @@
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::history::{ChartTimeSpan, TrafficHistory, TrafficTotals};
+use imirror_telemetry::status::{ClientStatistics, Health, PrefetcherStatus, RecentFailure, RefusedClient, Status};
 use proptest::prelude::*;
 
 use super::draw::{Theme, draw};
 use super::model::{KeyAction, StatusSnapshot, ViewState};
 use super::panels::PANELS;
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::{ChartTimeSpan, TrafficHistory, TrafficTotals};
-use crate::telemetry::status::{ClientStatistics, Health, PrefetcherStatus, RecentFailure, RefusedClient, Status};
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use blake3::hazmat::ChainingValue;
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::mapping::FileMapping;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::super::ranges::RangeSet;
-use crate::os::clock::Timestamp;
-use crate::os::mapping::FileMapping;
 
 /// After this interval, an open cached file is checked again before it is served, because the file may have been
 /// truncated or dropped from the page cache.

@@ -1,8 +1,9 @@
+use imirror_base::os::disk::temp_dir_on_disk;
+use imirror_base::os::mapping::FileMapping;
+
 use super::*;
-use crate::os::disk::temp_dir_on_disk;
-use crate::os::mapping::FileMapping;
-use crate::store::Store;
-use crate::store::tests::{cache_content, corrupt_cached_byte, open_store_in};
+use crate::Store;
+use crate::tests::{cache_content, corrupt_cached_byte, open_store_in};
 use mapped::HASH_VERIFICATION_TTL;
 use std::fs::File;
 use values::read_block_hash_file;

@@ -8,11 +8,11 @@ use blake3::hazmat::ChainingValue;
 
 use super::super::blocks::{self, HASH_BLOCK_BYTES};
 use super::super::files::CacheFiles;
-use crate::store::CacheEntry;
+use crate::CacheEntry;
 
 /// An object of up to this size is hashed when it is opened, which takes less time than a hard disk needs to find the
 /// `.groups` file.
-pub(in crate::store) const HASHED_ON_OPEN_BYTES_MAX: u64 = 512 * 1024;
+pub(crate) const HASHED_ON_OPEN_BYTES_MAX: u64 = 512 * 1024;
 
 /// Returns the hashes of the object's 64 KiB blocks, which must combine to the object's hash. They are computed from the
 /// content if the object is small, or if its `.groups` file is missing or damaged. Returns `None` if the content is
@@ -53,7 +53,7 @@ pub(super) fn read_block_hash_file(path: &Path) -> Option<Vec<ChainingValue>> {
 
 /// Computes the hash (BLAKE3 chaining value) of every 64 KiB block in the first `len` bytes of the file. Blocks on the
 /// disk.
-pub(in crate::store) fn compute_block_hashes(file: &File, len: u64) -> Option<Vec<ChainingValue>> {
+pub(crate) fn compute_block_hashes(file: &File, len: u64) -> Option<Vec<ChainingValue>> {
     let mut buffer = vec![0; usize::try_from(HASH_BLOCK_BYTES).ok()?];
     (0..blocks::block_count(len))
         .map(|index| {

@@ -8,14 +8,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::tasks;
 use parking_lot::MutexGuard;
 use redb::{Builder, Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use rustix::io::Errno;
 
 use super::Index;
 use super::overlay::MemoryOverlay;
-use crate::fault::{Cause, Fault};
-use crate::os::tasks;
 
 pub(super) const ENTRIES_TABLE: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("entries.1");
 
@@ -87,7 +87,7 @@ impl Index {
     }
 
     /// Reopens the index after the cache directory has been replaced or has become writable.
-    pub(in crate::store) fn reopen_in_new_dir(&self) {
+    pub(crate) fn reopen_in_new_dir(&self) {
         let _commit_guard = self.lock_commits();
         let mut db = self.lock_database();
         *db = None;

@@ -13,7 +13,7 @@ pub(super) const TOTAL_KEY: &str = "entry bytes";
 
 impl Index {
     /// Returns the disk space that the entries in the on-disk index need apart from their objects, in bytes.
-    pub(in crate::store) fn entry_bytes(&self) -> u64 {
+    pub(crate) fn entry_bytes(&self) -> u64 {
         self.entry_bytes.load(Ordering::Relaxed)
     }
 
@@ -30,7 +30,7 @@ impl Index {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{cache_content, open_store_in};
+    use crate::tests::{cache_content, open_store_in};
 
     #[tokio::test]
     async fn total_follows_the_entries_and_is_computed_for_an_index_that_lacks_it() {

@@ -5,13 +5,13 @@
 
 use std::collections::HashMap;
 
+use imirror_content::KeyHash;
 use redb::{Database, ReadTransaction, ReadableTable, Table};
 use rustix::fs::Access;
 
 use super::database::{ENTRIES_TABLE, TOTALS_TABLE};
 use super::shares::{BY_DIGEST_TOTAL_KEY, DiskUsageCategory};
 use super::{Index, parse_entry};
-use crate::content::KeyHash;
 
 /// This key is in the table of totals once the total of [`DiskUsageCategory::ByDigest`] excludes distribution packages,
 /// which earlier versions included.

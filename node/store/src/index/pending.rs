@@ -4,9 +4,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use imirror_content::KeyHash;
+
 use super::super::ObjectId;
 use super::super::object::CacheEntry;
-use crate::content::KeyHash;
 
 /// The changes that have not been written to the on-disk index yet. Lookups and totals take constant time, because
 /// every download queries them.

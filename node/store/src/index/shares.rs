@@ -3,12 +3,12 @@
 //! An index from an earlier version of imirror, which has no such totals, therefore remains valid.
 
 use imirror_common::by_digest::DigestRequest;
+use imirror_content::family::{Family, classify_url};
+use imirror_content::{Algorithm, Url};
 use redb::{ReadableTable, Table};
 
 use super::database::TOTALS_TABLE;
 use super::{Index, migration};
-use crate::content::{Algorithm, Url};
-use crate::family::{Family, classify_url};
 
 pub(super) const BY_DIGEST_TOTAL_KEY: &str = "bytes by digest";
 
@@ -46,7 +46,7 @@ impl DiskUsageCategory {
     }
 
     /// Returns the content type of an object stored under this URL.
-    pub fn from_url(url: &str) -> Self {
+    pub(crate) fn from_url(url: &str) -> Self {
         match Url::parse(url).ok().and_then(|url| classify_url(&url).family) {
             Some(Family::Containers) => Self::Images,
             Some(Family::Python) => Self::Python,
@@ -110,7 +110,7 @@ impl Index {
     }
 
     /// Returns the disk usage of each content type, in bytes.
-    pub(in crate::store) fn usage_by_category(&self) -> Vec<(DiskUsageCategory, u64)> {
+    pub(crate) fn usage_by_category(&self) -> Vec<(DiskUsageCategory, u64)> {
         let sums = *self.category_totals.lock();
         let rest = self.total_bytes().saturating_sub(sums.iter().sum());
         let counted = CATEGORIES_WITH_STORED_TOTALS.iter().zip(sums).map(|((category, _), bytes)| (*category, bytes));

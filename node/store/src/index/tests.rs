@@ -1,8 +1,9 @@
+use imirror_base::os::clock::Timestamp;
+use imirror_content::Url;
+use imirror_content::family::ContentClass;
+
 use super::*;
-use crate::content::Url;
-use crate::family::ContentClass;
-use crate::os::clock::Timestamp;
-use crate::store::object::{CachedResponseHead, NewObjectMetadata};
+use crate::object::{CachedResponseHead, NewObjectMetadata};
 
 fn example_entry(url: &str, object: u8, size: u64) -> Arc<CacheEntry> {
     let url = Url::parse(url).unwrap();

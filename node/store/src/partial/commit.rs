@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use imirror_base::fault::{Cause, Fault};
+use imirror_content::Digest;
 
 use super::super::blob::{self, Blob};
 use super::super::blocks::{self, HASH_BLOCK_BYTES};
 use super::super::hashing::ContentHasher;
 use super::PartialObject;
-use crate::content::Digest;
-use crate::fault::{Cause, Fault};
-use crate::store::{CacheEntry, ObjectId};
+use crate::{CacheEntry, ObjectId};
 
 impl PartialObject {
     /// Hashes the complete 64 KiB blocks that have arrived since the last call. Blocks on the disk.

@@ -9,6 +9,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use blake3::hazmat::ChainingValue;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::ContentClass;
+use imirror_content::{Digest, KeyHash, Url};
 use serde::{Deserialize, Serialize};
 
 use super::super::blob::compute_block_hashes;
@@ -17,11 +21,7 @@ use super::super::files::{self, ReplacementFile, verify_checksum, with_checksum}
 use super::super::lazy_file::OpenDownloadFile;
 use super::super::object::{NewObjectMetadata, decode_status_and_headers, encode_status_and_headers};
 use super::{BYTES_PER_WRITE_MAX, PartialObject};
-use crate::content::{Digest, KeyHash, Url};
-use crate::family::ContentClass;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::store::{Store, WritePurpose};
+use crate::{Store, WritePurpose};
 
 /// The journal file is updated only after at least this many new bytes have arrived.
 pub(super) const BYTES_BETWEEN_JOURNAL_UPDATES_MIN: u64 = 8 * 1024 * 1024;
@@ -79,7 +79,7 @@ impl ReceivedDataChecksum {
 
 impl PartialObject {
     /// Resumes an interrupted download if its data on disk is intact. Blocks while the data is verified.
-    pub(in crate::store) fn resume(store: &Store, key: KeyHash) -> Option<Arc<Self>> {
+    pub(crate) fn resume(store: &Store, key: KeyHash) -> Option<Arc<Self>> {
         let key_guard = store.mark_partial_file_in_use(key);
         let bytes = fs::read(store.files().download_journal_path(&key)).ok()?;
         let (journal, checksum) = postcard::take_from_bytes::<ResumeJournal>(verify_checksum(&bytes)?).ok()?;
@@ -209,7 +209,7 @@ impl PartialObject {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{example_metadata, open_store_in};
+    use crate::tests::{example_metadata, open_store_in};
 
     #[test]
     fn earlier_journal_with_a_gap_is_resumed_at_the_gap() {

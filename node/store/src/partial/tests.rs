@@ -1,9 +1,9 @@
+use imirror_base::fault::Cause;
+use imirror_content::{Algorithm, Digest, Url};
+
 use super::*;
-use crate::content::Algorithm;
-use crate::content::{Digest, Url};
-use crate::fault::Cause;
-use crate::store::blocks::HASH_BLOCK_BYTES;
-use crate::store::tests::{example_metadata, open_store_in};
+use crate::blocks::HASH_BLOCK_BYTES;
+use crate::tests::{example_metadata, open_store_in};
 use journal::{BYTES_BETWEEN_JOURNAL_UPDATES_MIN, JOURNAL_UPDATE_INTERVAL_MIN};
 use proptest::prelude::*;
 use sha2::Digest as _;

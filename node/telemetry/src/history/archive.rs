@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{ChartTimeSpan, TOTALS_FIELD_COUNT, TrafficHistory, TrafficRateSeries, TrafficTotals};
-use crate::os::clock::Timestamp;
 
 /// A copy of a node's traffic history that is kept on another node. For each chart resolution, it maps the start of an
 /// interval (in seconds since 1970) to the traffic in that interval. Intervals without traffic are omitted. The totals

@@ -165,8 +165,8 @@ fn record_checksum(fields: &[u8], record_format: &RecordFormat) -> [u8; 8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::clock::Timestamp;
-    use crate::telemetry::history::ChartTimeSpan;
+    use crate::history::ChartTimeSpan;
+    use imirror_base::os::clock::Timestamp;
 
     fn example_totals(n: u64) -> TrafficTotals {
         TrafficTotals { bytes_from_disk: n, bytes_to_clients: 3 * n, ..TrafficTotals::default() }

@@ -10,10 +10,10 @@ mod site;
 
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::status::TrafficSinceStart;
-use crate::os::clock::Timestamp;
 pub use archive::TrafficHistoryReplica;
 pub use file::{HistoryChanges, HistoryFile};
 use ring::TrafficRingBuffer;

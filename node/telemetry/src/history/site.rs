@@ -11,11 +11,11 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::TrafficTotals;
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::DailyAndAllTimeTraffic;
+use crate::status::DailyAndAllTimeTraffic;
 
 /// The maximum number of nodes whose traffic totals are kept. The limit protects against a peer that reports totals for
 /// nonexistent nodes.

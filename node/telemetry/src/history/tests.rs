@@ -12,7 +12,7 @@ fn totals_with_upstream_bytes(bytes: u64) -> TrafficTotals {
 
 #[test]
 fn constant_traffic_gives_the_same_rate_at_all_resolutions() {
-    crate::os::clock::TIME_ZONE_OF_TEST.set(Some(jiff::tz::TimeZone::UTC));
+    imirror_base::os::clock::TIME_ZONE_OF_TEST.set(Some(jiff::tz::TimeZone::UTC));
     let mut history = TrafficHistory::default();
     let mut at = NOON_UNIX_MILLIS;
     let mut counted = 0;

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{ClientStatistics, rfc3339};
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
 
 /// A reason why a repository bypasses the cache unintentionally. Its texts have no final full stop.
 #[derive(Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl RepositoryReport {
     }
 
     /// Returns the later of two reports.
-    pub fn latest(first: Option<Self>, second: Option<Self>) -> Option<Self> {
+    pub(crate) fn latest(first: Option<Self>, second: Option<Self>) -> Option<Self> {
         first.into_iter().chain(second).max_by_key(|report| report.at)
     }
 

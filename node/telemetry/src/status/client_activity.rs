@@ -1,12 +1,12 @@
 //! The recent requests and errors of one client. Every permitted client can view them, so they never contain a file's
 //! name, URL or size, and their times are whole minutes.
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::rules::outcome::Outcome;
 use serde::{Deserialize, Serialize};
 
 use super::{SlowDownload, rfc3339};
-use crate::os::clock::Timestamp;
-use crate::rules::outcome::Outcome;
-use crate::telemetry::waits::SERIES_MAX;
+use crate::waits::SERIES_MAX;
 
 /// The number of minutes with requests that are kept for each client.
 const ACTIVE_MINUTES_MAX: usize = 10;
@@ -72,7 +72,7 @@ pub struct ClientNote {
 }
 
 impl ClientActivity {
-    pub(in crate::telemetry) fn record_request(&mut self, now: Timestamp, outcome: Outcome) {
+    pub(crate) fn record_request(&mut self, now: Timestamp, outcome: Outcome) {
         let mut request = RequestsInMinute { at: start_of_minute(now), ..RequestsInMinute::default() };
         match outcome {
             Outcome::Error | Outcome::Denied => request.failed = 1,
@@ -82,7 +82,7 @@ impl ClientActivity {
         self.add_requests(request);
     }
 
-    pub(in crate::telemetry) fn record_error(&mut self, now: Timestamp, server: Option<String>, cause: &str) {
+    pub(crate) fn record_error(&mut self, now: Timestamp, server: Option<String>, cause: &str) {
         self.add_error(ClientError { at: start_of_minute(now), server, cause: cause.into(), times: 1 });
     }
 
@@ -125,7 +125,7 @@ impl ClientActivity {
 
 impl ClientError {
     /// Returns whether the server could not be reached at all.
-    pub fn is_connection_failure(&self) -> bool {
+    pub(crate) fn is_connection_failure(&self) -> bool {
         CONNECTION_FAILURES.iter().any(|(cause, _)| *cause == self.cause)
     }
 
@@ -154,7 +154,7 @@ impl ClientError {
     }
 }
 
-pub(in crate::telemetry) fn start_of_minute(at: Timestamp) -> Timestamp {
+pub(crate) fn start_of_minute(at: Timestamp) -> Timestamp {
     Timestamp(at.0 - at.0 % 60_000)
 }
 

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::matches_wildcard_pattern;
 use serde::{Deserialize, Serialize};
 
 use super::{
     ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, RepositoryReport, SlowClient, Status,
 };
-use crate::family::matches_wildcard_pattern;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
 
 /// A client that has made no request for this long counts as silent.
 const SILENCE_MIN: Duration = Duration::from_secs(7 * 24 * 3600);

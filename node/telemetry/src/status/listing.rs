@@ -1,8 +1,7 @@
 //! The query and the result of `imirror list` and `/-/api/list`. The JSON field names are a stable public interface.
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
-
-use crate::os::clock::Timestamp;
 
 /// The column by which cached files are sorted. By default, names are sorted in ascending order, and all other columns
 /// in descending order.

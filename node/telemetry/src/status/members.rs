@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{NodeIdentity, Status};
-use crate::telemetry::history::TrafficTotals;
-use crate::telemetry::text::{format_link_speed, format_rough_duration};
+use crate::history::TrafficTotals;
+use crate::text::{format_link_speed, format_rough_duration};
 
 /// A node's imirror version, zone and link speeds, as known to the node that produced the status. Unknown values are
 /// omitted from the JSON.

@@ -282,8 +282,8 @@ fn list(names: &BTreeSet<&str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::clock::Timestamp;
-    use crate::telemetry::status::{PeerStatusReport, SiteMemberStatus};
+    use crate::status::{PeerStatusReport, SiteMemberStatus};
+    use imirror_base::os::clock::Timestamp;
 
     /// Returns a site of three nodes, of which the second and the third have this `health`.
     fn site_whose_peers_have(health: &Health) -> Status {

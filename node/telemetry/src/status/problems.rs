@@ -3,13 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Serialize, Serializer};
 
 use super::address_tests::port_of;
 use super::outages::{self, INTERNAL_HOST_ADVICE, REFUSED_HOST_HINT, is_refused_by_proxy};
 use super::{BYPASS_REASONS, DeclaredOutage, DownNode, Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
-use crate::os::clock::Timestamp;
-use crate::telemetry::text::{format_minutes_ago, quote_for_shell, shorten_for_display};
+use crate::text::{format_minutes_ago, quote_for_shell, shorten_for_display};
 
 /// How long a refused client is mentioned. The list of clients keeps showing it.
 const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
@@ -180,7 +180,7 @@ impl Status {
     }
 
     /// Like [`Self::problems`], but an outage counts once for each node and host, as it does in the metrics.
-    pub fn problems_by_node(&self, health: &Health, now: Timestamp) -> Vec<Problem> {
+    pub(crate) fn problems_by_node(&self, health: &Health, now: Timestamp) -> Vec<Problem> {
         self.problems_including(outages::separate_problems(self.outages(health)), health, now)
     }
 

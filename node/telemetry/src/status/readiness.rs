@@ -1,9 +1,9 @@
 //! Whether the site can serve the packages of `imirror prefetch run PACKAGE` without its uplink.
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{SiteMemberStatus, Status, rfc3339};
-use crate::os::clock::Timestamp;
 
 /// The number of packages that a summary names.
 const NAMED_PACKAGES_MAX: usize = 4;
@@ -141,7 +141,7 @@ impl Readiness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::status::PeerStatusReport;
+    use crate::status::PeerStatusReport;
 
     #[test]
     fn site_is_ready_only_if_every_server_has_finished_the_latest_command_without_a_loss() {

@@ -1,9 +1,9 @@
 //! The JSON output of individual subcommands. The field names are a stable public interface.
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::DownloadProgress;
-use crate::os::clock::Timestamp;
 
 /// The result of `imirror lookup` for one URL.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -134,7 +134,7 @@ pub struct PrefetchedBytes {
 
 impl PrefetchedBytes {
     #[must_use]
-    pub fn plus(self, other: Self) -> Self {
+    pub(crate) fn plus(self, other: Self) -> Self {
         Self {
             requested: self.requested.saturating_add(other.requested),
             waiting: self.waiting.saturating_add(other.waiting),

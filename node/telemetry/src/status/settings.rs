@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use imirror_base::config::keys::is_covered_by;
+use imirror_base::config::{CopyRecord, SiteSettings};
 use serde::{Deserialize, Serialize};
 
 use super::{Problem, ProblemKind, Status};
-use crate::config::keys::is_covered_by;
-use crate::config::{CopyRecord, SiteSettings};
-use crate::telemetry::text::quote_for_shell;
+use crate::text::quote_for_shell;
 
 /// The keys and sections that restrict clients. If servers differ in them, one serves what another forbids.
 const RESTRICTIONS: [&str; 3] = ["clients", "upstream.hosts", "upstream.through_peers"];
@@ -226,7 +226,7 @@ fn list_keys(keys: &BTreeSet<String>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::status::PeerStatusReport;
+    use crate::status::PeerStatusReport;
 
     /// Returns the problem of a site in which lab2 has copied from lab1. `None` is a withheld value.
     fn difference(key: &str, values: [Option<Option<&str>>; 2], is_set_on_lab2: bool) -> Problem {

@@ -10,7 +10,7 @@ use super::{
     PopularPackage, PrefetchedBytes, PrefetcherStatus, PreparationStatus, RecentFailure, RecentRequest, RefusedClient,
     RepositoryStatus, SettingsStatus, SiteStatus, SlowClient, Status, UpstreamRate, UpstreamServerTraffic,
 };
-use crate::telemetry::STATUS_CLIENTS_MAX;
+use crate::STATUS_CLIENTS_MAX;
 
 /// The summary of a node's status that it sends to its peers for display.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub struct ClientWithLastNode {
 
 /// The notes of all nodes about one upstream server that has never worked.
 #[derive(Debug)]
-pub struct NotesAboutServer<'a> {
+pub(crate) struct NotesAboutServer<'a> {
     pub first: &'a ClientNote,
     /// The host name of the client in `first`, or its address if it has none.
     pub client_name: String,
@@ -70,7 +70,7 @@ impl NotesAboutServer<'_> {
     }
 
     /// Describes the server and its clients in one line.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let ClientNote { server, why, .. } = self.first;
         format!(
             "{}{} requested {server}, which has never worked ({why})",
@@ -253,7 +253,7 @@ impl Status {
     }
 
     /// Returns the notes about clients from all nodes, grouped by server.
-    pub fn site_client_notes(&self) -> Vec<NotesAboutServer<'_>> {
+    pub(crate) fn site_client_notes(&self) -> Vec<NotesAboutServer<'_>> {
         let mut by_server: BTreeMap<&str, BTreeMap<&str, &ClientNote>> = BTreeMap::new();
         for note in self.client_notes.iter().chain(self.peer_status_reports().flat_map(|(_, it)| &it.client_notes)) {
             by_server.entry(&note.server).or_default().insert(&note.client, note);

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{ClientStatistics, Status, rfc3339};
-use crate::os::clock::Timestamp;
-use crate::telemetry::text::format_transfer_time;
+use crate::text::format_transfer_time;
 
 /// The party for which a response has waited longest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -99,7 +99,7 @@ fn without_error_message(entry: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::os::clock::Timestamp;
+    use imirror_base::os::clock::Timestamp;
 
     #[test]
     fn visitor_gets_the_alarms_of_all_nodes_but_no_url_or_package() {

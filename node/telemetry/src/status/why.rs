@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::rules::outcome::Outcome;
 use serde::{Deserialize, Serialize};
 
 use super::{UrlLookupResult, rfc3339};
-use crate::os::clock::Timestamp;
-use crate::rules::outcome::Outcome;
-use crate::telemetry::text::format_time_and_rate;
+use crate::text::format_time_and_rate;
 
 /// The maximum number of past requests, and of log messages, that `imirror why` shows for each file.
 const SHOWN_LOG_ENTRIES_PER_FILE_MAX: usize = 5;

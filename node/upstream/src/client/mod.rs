@@ -10,6 +10,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::header::LOCATION;
+use imirror_base::fault::{Cause, ErrorSource, Fault};
+use imirror_base::os::clock::Clock;
+use imirror_content::rules::access::{AccessRequest, Referral};
+use imirror_content::{Url, is_same_origin};
 
 use super::connections::dial::DOWN_HOST_CONNECT_TIMEOUT;
 use super::connections::next_hop::NextHop;
@@ -21,10 +25,6 @@ use super::limits::dispatch::HostLimits;
 use super::redirect::{self, ReleaseRedirects};
 use super::request::{OutgoingRequest, Request, Sender, UpstreamResponse};
 use super::transport::HttpTransport;
-use crate::content::{Url, is_same_origin};
-use crate::fault::{Cause, ErrorSource, Fault};
-use crate::os::clock::Clock;
-use crate::rules::access::{AccessRequest, Referral};
 use registries::RegistryClient;
 use repetition::send_with_repetition;
 

@@ -13,23 +13,23 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, AUTHORIZATION, HeaderValue};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::{Clock, Timestamp};
 use imirror_common::registry::{
     BearerToken, MANIFEST_ACCEPT_HEADER, TOKEN_RESPONSE_BYTES_MAX, TOKEN_TIMEOUT, TokenServer,
 };
+use imirror_content::family::{RegistryPath, ResourceKind};
+use imirror_content::rules::access::{Admitted, Referral};
+use imirror_content::{KeyHash, Url};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
 use super::UpstreamClient;
-use crate::content::{KeyHash, Url};
-use crate::family::{RegistryPath, ResourceKind};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::{Clock, Timestamp};
-use crate::rules::access::{Admitted, Referral};
-use crate::upstream::host_health::outages::parse_retry_after;
-use crate::upstream::host_health::{HostHealth, REGISTRY_RETRY_AFTER_MAX};
-use crate::upstream::limits::requester::Requester;
-use crate::upstream::redirect;
-use crate::upstream::request::{Request, Sender, Timeouts, UpstreamResponse};
+use crate::host_health::outages::parse_retry_after;
+use crate::host_health::{HostHealth, REGISTRY_RETRY_AFTER_MAX};
+use crate::limits::requester::Requester;
+use crate::redirect;
+use crate::request::{Request, Sender, Timeouts, UpstreamResponse};
 
 const TRACKED_REGISTRIES_MAX: usize = 256;
 

@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::StatusCode;
+use imirror_base::fault::{Fault, is_temporary_failure};
+use imirror_base::os::clock::Clock;
+use imirror_content::family::belongs_to_one_version;
 use imirror_protocol::download::timeouts::{DEADLINE, SILENT_MIRROR};
 use tokio::time::{Instant, sleep};
 
-use crate::family::belongs_to_one_version;
-use crate::fault::{Fault, is_temporary_failure};
-use crate::os::clock::Clock;
-use crate::upstream::host_health::HostHealth;
-use crate::upstream::host_health::outages::{HONOURED_RETRY_AFTER_MAX, parse_retry_after};
-use crate::upstream::request::{Request, UpstreamResponse};
+use crate::host_health::HostHealth;
+use crate::host_health::outages::{HONOURED_RETRY_AFTER_MAX, parse_retry_after};
+use crate::request::{Request, UpstreamResponse};
 
 /// Sends a request without a body, and sends it once more after a temporary failure.
 pub(super) fn send_with_repetition<'a, F: Future<Output = Result<UpstreamResponse, Fault>> + Send>(

@@ -8,6 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
+use imirror_base::config::{HostPort, ParentProxy};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::net;
+use imirror_content::rules::access::InternalReach;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -19,12 +23,8 @@ use super::parent;
 use super::pool::Connection;
 use super::stream::UpstreamStream;
 use super::tls::{PrivateTls, TlsClient};
-use crate::config::{HostPort, ParentProxy};
-use crate::fault::{Cause, Fault};
-use crate::os::net;
-use crate::rules::access::InternalReach;
-use crate::upstream::host_health::HostHealth;
-use crate::upstream::routes::Routes;
+use crate::host_health::HostHealth;
+use crate::routes::Routes;
 
 /// A first hop that has not accepted the connection after this time may be blocked. A detour must begin well before
 /// the download is handed to another zone, or the node never learns that the hop is blocked.
@@ -39,7 +39,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    pub(in crate::upstream) fn new(routes: Arc<Routes>, host_health: Arc<HostHealth>, tls: TlsClient) -> Self {
+    pub(crate) fn new(routes: Arc<Routes>, host_health: Arc<HostHealth>, tls: TlsClient) -> Self {
         Self { routes, host_health, tls }
     }
 
@@ -55,7 +55,7 @@ impl Connector {
     /// CONNECT tunnel, with the `Via` and `CDN-Loop` headers from `loop_headers`. Otherwise the caller sends plain HTTP
     /// requests to the proxy. `is_late` is notified only about the first hop, because a detour must not evade a parent
     /// proxy that is slow to refuse.
-    pub(in crate::upstream) async fn open_stream(
+    pub(crate) async fn open_stream(
         &self,
         host: &str,
         port: u16,
@@ -86,7 +86,7 @@ impl Connector {
     }
 
     /// Connects to the parent proxy if requests for `host` use it, and otherwise to `host`.
-    pub(in crate::upstream) async fn dial_first_hop(
+    pub(crate) async fn dial_first_hop(
         &self,
         host: &str,
         port: u16,
@@ -110,7 +110,7 @@ impl Connector {
     }
 
     /// Performs the TLS handshake with `host`. The timeout message refers to the host as `name`.
-    pub(in crate::upstream) async fn start_tls(
+    pub(crate) async fn start_tls(
         &self,
         host: &str,
         stream: UpstreamStream,
@@ -159,7 +159,7 @@ impl Connector {
 
     /// Connects to a proxy from the configuration. Any address is allowed, including loopback, except for this node's
     /// own listening address.
-    pub(in crate::upstream) async fn dial_proxy(
+    pub(crate) async fn dial_proxy(
         &self,
         host: &str,
         port: u16,
@@ -201,7 +201,7 @@ impl Connector {
     ///
     /// # Errors
     /// Fails if the proxy is unreachable or rejects the login.
-    pub(in crate::upstream) async fn probe_parent_proxy(
+    pub(crate) async fn probe_parent_proxy(
         &self,
         parent: &ParentProxy,
         server: &str,
@@ -214,12 +214,7 @@ impl Connector {
 
     /// Returns whether `parent` is an ordinary web server, which has the same page for `server` as for a host that
     /// cannot exist, and does not support tunnels.
-    pub(in crate::upstream) async fn is_web_server(
-        &self,
-        parent: &ParentProxy,
-        server: &str,
-        time_limit: Duration,
-    ) -> bool {
+    pub(crate) async fn is_web_server(&self, parent: &ParentProxy, server: &str, time_limit: Duration) -> bool {
         const NO_SERVER: &str = "imirror.invalid:443";
         let status = async |request: String| {
             parent::parse_status_code(&self.send_probe(parent, &request, time_limit).await.ok()?)
@@ -253,7 +248,7 @@ impl Connector {
 /// Sorts a proxy's addresses so that those in the same IP family (IPv4 or IPv6) as this node's own address come first.
 /// The proxy's access rules may allow only that address, and reject this node when it connects over the other IP
 /// family.
-pub(in crate::upstream) fn prefer_own_ip_family(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
+pub(crate) fn prefer_own_ip_family(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
     addresses.sort_by_key(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4()));
 }
 
@@ -271,13 +266,13 @@ fn no_connection_fault(address: &str, detail: String) -> Fault {
 
 /// The deadline for establishing a connection, and the original timeout for error messages.
 #[derive(Clone, Copy)]
-pub(in crate::upstream) struct ConnectDeadline {
+pub(crate) struct ConnectDeadline {
     at: Instant,
     timeout: Duration,
 }
 
 impl ConnectDeadline {
-    pub(in crate::upstream) fn after(timeout: Duration) -> Self {
+    pub(crate) fn after(timeout: Duration) -> Self {
         Self { at: Instant::now() + timeout, timeout }
     }
 

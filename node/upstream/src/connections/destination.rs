@@ -3,8 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::config::AllowedDestination;
-use crate::rules::access::is_private_address;
+use imirror_base::config::AllowedDestination;
+use imirror_content::rules::access::is_private_address;
 
 /// The node's own listening addresses and port. A request sent there would loop.
 #[derive(Debug, Clone)]
@@ -15,7 +15,7 @@ pub struct ListenAddress {
 
 /// The syntactic form of the host in a URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::upstream) enum HostSyntax {
+pub(crate) enum HostSyntax {
     /// An IP address in any notation that the C library's resolver accepts.
     Address(IpAddr),
     /// A name to be resolved.
@@ -26,10 +26,10 @@ pub(in crate::upstream) enum HostSyntax {
 
 /// The error text for a destination that is the node's own listening address. No configuration can allow such a
 /// destination.
-pub(in crate::upstream) const OWN_ADDRESS_BLOCKED_REASON: &str = "the address belongs to this node itself";
+pub(crate) const OWN_ADDRESS_BLOCKED_REASON: &str = "the address belongs to this node itself";
 
 /// Checks whether a node is allowed to connect to this address and port. The error is the reason for blocking it.
-pub(in crate::upstream) fn check_address_allowed(
+pub(crate) fn check_address_allowed(
     address: IpAddr,
     port: u16,
     allow: &[AllowedDestination],
@@ -63,7 +63,7 @@ pub fn is_ordinary_destination(address: SocketAddr) -> bool {
 }
 
 /// Returns whether `address` leads to a private address, or to one for which `is_on_lan` holds.
-pub(in crate::upstream) fn is_internal_address(address: IpAddr, is_on_lan: impl Fn(IpAddr) -> bool) -> bool {
+pub(crate) fn is_internal_address(address: IpAddr, is_on_lan: impl Fn(IpAddr) -> bool) -> bool {
     let mut effective_addresses =
         std::iter::once(address).chain(embedded_ipv4_addresses(address).into_iter().flatten());
     effective_addresses.any(|address| is_private_address(address) || is_on_lan(address))
@@ -71,7 +71,7 @@ pub(in crate::upstream) fn is_internal_address(address: IpAddr, is_on_lan: impl 
 
 /// Checks whether a node is allowed to connect to `host` and `port`, without resolving the host name. Used for requests
 /// through the parent proxy, which resolves the name itself.
-pub(in crate::upstream) fn check_host_allowed(
+pub(crate) fn check_host_allowed(
     host: &str,
     port: u16,
     allow: &[AllowedDestination],
@@ -89,7 +89,7 @@ pub(in crate::upstream) fn check_host_allowed(
 /// Returns whether a host name that resolves to loopback should be dialled at this machine's external address instead.
 /// Debian maps the machine's own name to loopback in `/etc/hosts`. Only ports 80 and 443 qualify, because a connection
 /// from the node to its own machine bypasses the machine's firewall.
-pub(in crate::upstream) fn is_own_hostname_on_loopback(host: &str, address: SocketAddr) -> bool {
+pub(crate) fn is_own_hostname_on_loopback(host: &str, address: SocketAddr) -> bool {
     address.ip().is_loopback()
         && matches!(address.port(), 80 | 443)
         && classify_host(host) == HostSyntax::Name
@@ -143,7 +143,7 @@ fn embedded_ipv4_addresses(address: IpAddr) -> [Option<IpAddr>; 2] {
 
 /// Classifies `host` (without brackets). Numbers in any form that `inet_aton` knows are addresses: `127.1`,
 /// `2130706433`, `0x7f000001` and `0177.0.0.1` are all 127.0.0.1.
-pub(in crate::upstream) fn classify_host(host: &str) -> HostSyntax {
+pub(crate) fn classify_host(host: &str) -> HostSyntax {
     if let Ok(address) = host.parse::<IpAddr>() {
         return HostSyntax::Address(address);
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::upstream::limits::limiter::count;
+use crate::limits::limiter::count;
 
 /// The maximum number of detours of one kind. A detour whose reader pauses can buffer 4 MiB.
 pub(super) const SLOTS_MAX: usize = 512;
@@ -25,7 +25,7 @@ pub(super) struct Slots {
 
 /// The right to one detour, until it is dropped.
 #[derive(Debug)]
-pub(in crate::upstream) struct DetourSlot {
+pub(crate) struct DetourSlot {
     slots: Arc<Slots>,
     client: Option<IpAddr>,
 }

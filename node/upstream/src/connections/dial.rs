@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::hedge::HedgedAttempts;
 use rustix::io::Errno;
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::stream::UpstreamStream;
-use crate::fault::{Cause, Fault};
-use crate::os::hedge::HedgedAttempts;
 
 /// Delay before the next address is tried in parallel (RFC 8305 section 5).
 const NEXT_ADDRESS_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -25,18 +25,18 @@ const NEXT_ADDRESS_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const LOOPBACK_RECEIVE_BUFFER_BYTES: u32 = 512 * 1024;
 
 /// If no connection is established within this time, the host is marked as down.
-pub(in crate::upstream) const SLOW_HOST_RESPONSE_TIME: Duration = Duration::from_secs(5);
+pub(crate) const SLOW_HOST_RESPONSE_TIME: Duration = Duration::from_secs(5);
 
 /// Connect timeout for a host that is recorded as unreachable. It allows for an unresponsive DNS server, which alone
 /// can take 5 seconds.
-pub(in crate::upstream) const DOWN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const DOWN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Connects to one of the addresses. The caller must apply a timeout.
 ///
 /// # Errors
 /// Fails with `Refused` if every routable address refused the connection, with `Limit` if this machine is out of
 /// resources, and otherwise with `NoConnection`.
-pub(in crate::upstream) async fn dial(addresses: &[SocketAddr]) -> Result<(TcpStream, SocketAddr), Fault> {
+pub(crate) async fn dial(addresses: &[SocketAddr]) -> Result<(TcpStream, SocketAddr), Fault> {
     race_connections(interleave_ip_families(addresses), connect).await
 }
 
@@ -47,7 +47,7 @@ pub(super) async fn dial_stream(addresses: &[SocketAddr]) -> Result<(UpstreamStr
 
 async fn connect_stream(address: SocketAddr) -> io::Result<UpstreamStream> {
     #[cfg(debug_assertions)]
-    if let Some(network) = crate::os::simulation::network() {
+    if let Some(network) = imirror_base::os::simulation::network() {
         return network.connect(address).await.map(UpstreamStream::plain);
     }
     connect(address).await.map(UpstreamStream::plain)
@@ -96,7 +96,7 @@ where
     Err(most_relevant_connect_fault(failures))
 }
 
-pub(in crate::upstream) fn is_no_connection(fault: &Fault) -> bool {
+pub(crate) fn is_no_connection(fault: &Fault) -> bool {
     matches!(fault.cause, Cause::NameNotFound { .. } | Cause::Refused { .. } | Cause::NoConnection { .. })
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::pool::{ConnectionPool, IDLE_CONNECTION_TIMEOUT};
-use crate::upstream::limits::queue::{HostQueue, HostQueues};
+use crate::limits::queue::{HostQueue, HostQueues};
 
 /// A handle that can only close idle connections: those for HTTP/1.1 in the pool, and those for HTTP/2 in the queues.
 pub struct IdleConnections {
@@ -14,11 +14,7 @@ pub struct IdleConnections {
 }
 
 impl IdleConnections {
-    pub(in crate::upstream) fn new(
-        pool: Arc<ConnectionPool>,
-        queues: Arc<HostQueues>,
-        parent_queue: Arc<HostQueue>,
-    ) -> Self {
+    pub(crate) fn new(pool: Arc<ConnectionPool>, queues: Arc<HostQueues>, parent_queue: Arc<HostQueue>) -> Self {
         Self { pool, queues, parent_queue }
     }
 
@@ -32,13 +28,13 @@ impl IdleConnections {
     }
 
     /// Closes the connections that have been idle for too long.
-    pub(crate) fn close_expired_connections(&self) {
+    pub fn close_expired_connections(&self) {
         let is_parent_full = self.parent_queue.has_waiting_requests();
         self.close_idle_connections(if is_parent_full { Duration::ZERO } else { IDLE_CONNECTION_TIMEOUT });
     }
 
     /// Closes the connections that have been idle for `timeout`, and returns whether there were any.
-    pub(crate) fn close_idle_connections(&self, timeout: Duration) -> bool {
+    pub fn close_idle_connections(&self, timeout: Duration) -> bool {
         self.pool.close_idle_connections(timeout) | self.queues.close_idle_connections(timeout)
     }
 }

@@ -6,26 +6,25 @@ use std::io::ErrorKind;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use http::HeaderMap;
+use imirror_base::config::ParentProxy;
+use imirror_base::fault::{Cause, Fault, RetryPolicy};
+use imirror_telemetry::status::Health;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-
-use crate::config::ParentProxy;
-use crate::fault::{Cause, Fault, RetryPolicy};
-use crate::telemetry::status::Health;
 
 /// Maximum size of the headers in a response to CONNECT, in bytes.
 pub(super) const PROXY_RESPONSE_HEADER_BYTES_MAX: usize = 8 * 1024;
 
 /// The remedy for a host that the parent proxy refuses or cannot reach.
-pub(in crate::upstream) const EXCEPTION_ADVICE: &str = "If the host is internal, add it to `[upstream] no_proxy` on the node, with \
+pub(crate) const EXCEPTION_ADVICE: &str = "If the host is internal, add it to `[upstream] no_proxy` on the node, with \
     `sudo imirror install --set upstream.no_proxy=HOST,HOST` and all your exceptions";
 
 /// Formats `host:port`, with brackets around an IPv6 address.
-pub(in crate::upstream) fn format_host_and_port(host: &str, port: u16) -> String {
+pub(crate) fn format_host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// Creates a fault that is attributed to the parent proxy.
-pub(in crate::upstream) fn parent_proxy_fault(parent: &ParentProxy, detail: String) -> Fault {
+pub(crate) fn parent_proxy_fault(parent: &ParentProxy, detail: String) -> Fault {
     Fault::new(Cause::Parent { proxy: format_host_and_port(&parent.host, parent.port).into(), detail: detail.into() })
 }
 
@@ -36,13 +35,13 @@ fn proxy_access_denied_fault(parent: &ParentProxy, detail: String) -> Fault {
 }
 
 /// Returns the description of the parent proxy for use in messages.
-pub(in crate::upstream) fn describe_parent_proxy(parent: &ParentProxy) -> String {
+pub(crate) fn describe_parent_proxy(parent: &ParentProxy) -> String {
     format!("the parent proxy {} (`[upstream] proxy`)", format_host_and_port(&parent.host, parent.port))
 }
 
 /// Replaces the address in a connection fault with `name`, a description of the proxy. The proxy's bare address would
 /// mean nothing to the client that reads the message.
-pub(in crate::upstream) fn name_proxy_in_fault(name: &str, fault: Fault) -> Fault {
+pub(crate) fn name_proxy_in_fault(name: &str, fault: Fault) -> Fault {
     let cause = match fault.cause {
         Cause::Refused { .. } => Cause::Refused { address: name.into() },
         Cause::NoConnection { detail, .. } => Cause::NoConnection { address: name.into(), detail },
@@ -80,7 +79,7 @@ pub(super) fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<
 ///
 /// # Errors
 /// Fails with `Parent` if the proxy refuses, or with `Truncated` if it closes the connection.
-pub(in crate::upstream) async fn open_tunnel<S>(
+pub(crate) async fn open_tunnel<S>(
     parent: &ParentProxy,
     stream: &mut S,
     host: &str,
@@ -125,10 +124,7 @@ where
 }
 
 /// Explains a 407 response by comparing the proxy's `Proxy-Authenticate` challenges with the configured credentials.
-pub(in crate::upstream) fn explain_407<'a>(
-    parent: &ParentProxy,
-    challenges: impl IntoIterator<Item = &'a [u8]>,
-) -> String {
+pub(crate) fn explain_407<'a>(parent: &ParentProxy, challenges: impl IntoIterator<Item = &'a [u8]>) -> String {
     let schemes = challenges.into_iter().flat_map(|challenge| challenge.split(|byte| *byte == b' ').next());
     let schemes: Vec<String> = schemes.map(|scheme| String::from_utf8_lossy(scheme).into_owned()).collect();
     let supports_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.eq_ignore_ascii_case("basic"));
@@ -159,7 +155,7 @@ fn auth_challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Creates the fault for a configured proxy address that belongs to this node.
-pub(in crate::upstream) fn proxy_is_this_node_fault(host: &str, port: u16) -> Fault {
+pub(crate) fn proxy_is_this_node_fault(host: &str, port: u16) -> Fault {
     let detail =
         "the address belongs to this node itself. Specify a proxy that has internet access, or remove the setting"
             .into();
@@ -196,14 +192,14 @@ fn proxy_authorization_line(parent: &ParentProxy) -> String {
 }
 
 /// Returns the `Proxy-Authorization` value (Basic, RFC 7617) for the parent proxy, if credentials are configured.
-pub(in crate::upstream) fn proxy_authorization(parent: &ParentProxy) -> Option<String> {
+pub(crate) fn proxy_authorization(parent: &ParentProxy) -> Option<String> {
     parent.credentials.as_ref().map(|secret| format!("Basic {}", BASE64.encode(&secret.0)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config;
+    use imirror_base::config;
 
     fn parent_proxy_with_credentials(credentials: Option<&str>) -> ParentProxy {
         let credentials = credentials.map(|text| config::Secret(text.into()));

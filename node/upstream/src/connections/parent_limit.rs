@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use imirror_base::config::ParentProxy;
+use imirror_base::fault::{Cause, Fault, RetryPolicy};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::connect::Connector;
 use super::idle::IdleConnections;
 use super::parent::format_host_and_port;
-use crate::config::ParentProxy;
-use crate::fault::{Cause, Fault, RetryPolicy};
-use crate::upstream::limits::limiter::{RETRY_PAUSE, Refusal, RequestProfile};
-use crate::upstream::limits::queue::{HostQueue, Ticket};
-use crate::upstream::limits::requester::Requester;
+use crate::limits::limiter::{RETRY_PAUSE, Refusal, RequestProfile};
+use crate::limits::queue::{HostQueue, Ticket};
+use crate::limits::requester::Requester;
 
 /// Timeout for the probe that checks whether the parent proxy currently accepts any request from this node.
 const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -26,7 +26,7 @@ const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRIES_AFTER_ACCESS_DENIED_MAX: usize = 2;
 
 /// Keeps the node's connections within the limit of the parent proxy.
-pub(in crate::upstream) struct ParentLimit {
+pub(crate) struct ParentLimit {
     /// The queue for connections to the parent proxy. It has no limit until the proxy refuses connections.
     queue: Arc<HostQueue>,
     connector: Arc<Connector>,
@@ -36,7 +36,7 @@ pub(in crate::upstream) struct ParentLimit {
 }
 
 impl ParentLimit {
-    pub(in crate::upstream) fn new(
+    pub(crate) fn new(
         queue: Arc<HostQueue>,
         connector: Arc<Connector>,
         idle_connections: Arc<IdleConnections>,
@@ -44,7 +44,7 @@ impl ParentLimit {
         Self { queue, connector, idle_connections, last_accepted_host: Mutex::default() }
     }
 
-    pub(in crate::upstream) fn queue(&self) -> &HostQueue {
+    pub(crate) fn queue(&self) -> &HostQueue {
         &self.queue
     }
 
@@ -53,7 +53,7 @@ impl ParentLimit {
     ///
     /// `is_forbidden` identifies a response as a denial by the proxy's access rules. The caller must keep the returned
     /// ticket for as long as it uses the connection.
-    pub(in crate::upstream) async fn run<'a, T>(
+    pub(crate) async fn run<'a, T>(
         &self,
         parent: &ParentProxy,
         host: &str,

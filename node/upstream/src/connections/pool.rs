@@ -4,27 +4,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::os::clock::{Clock, Timestamp};
 use parking_lot::Mutex;
 
 use super::next_hop::NextHop;
 use super::stream::UpstreamStream;
-use crate::os::clock::{Clock, Timestamp};
 
-pub(in crate::upstream) const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_CONNECTIONS_MAX: usize = 256;
 
 /// Maximum number of idle connections to one server or parent proxy, so that one host cannot fill the pool.
-pub(in crate::upstream) const IDLE_CONNECTIONS_PER_SERVER_MAX: usize = IDLE_CONNECTIONS_MAX / 4;
+pub(crate) const IDLE_CONNECTIONS_PER_SERVER_MAX: usize = IDLE_CONNECTIONS_MAX / 4;
 
 /// A connection on which no exchange is in progress.
-pub(in crate::upstream) struct Connection {
-    pub(in crate::upstream) stream: UpstreamStream,
-    pub(in crate::upstream) hop: NextHop,
+pub(crate) struct Connection {
+    pub(crate) stream: UpstreamStream,
+    pub(crate) hop: NextHop,
 }
 
 /// The pool of idle keep-alive connections. Idle time is measured with the node's clock, so that connections also
 /// expire while the machine is suspended.
-pub(in crate::upstream) struct ConnectionPool {
+pub(crate) struct ConnectionPool {
     idle: Mutex<Vec<IdleConnection>>,
     clock: Clock,
 }
@@ -39,23 +39,23 @@ struct IdleConnection {
 /// The part of the pool that a request can use: the connections with the same scheme, host and port, or those to the
 /// same parent proxy.
 #[derive(Clone)]
-pub(in crate::upstream) struct PoolRoute {
+pub(crate) struct PoolRoute {
     pool: Arc<ConnectionPool>,
     route: Arc<str>,
     is_for_package: bool,
 }
 
 impl ConnectionPool {
-    pub(in crate::upstream) fn new(clock: Clock) -> Self {
+    pub(crate) fn new(clock: Clock) -> Self {
         Self { idle: Mutex::default(), clock }
     }
 
-    pub(in crate::upstream) fn route(self: &Arc<Self>, route: &str, is_for_package: bool) -> PoolRoute {
+    pub(crate) fn route(self: &Arc<Self>, route: &str, is_for_package: bool) -> PoolRoute {
         PoolRoute { pool: self.clone(), route: route.into(), is_for_package }
     }
 
     /// Closes the connections that have been idle for `timeout`, and returns whether there were any.
-    pub(in crate::upstream) fn close_idle_connections(&self, timeout: Duration) -> bool {
+    pub(crate) fn close_idle_connections(&self, timeout: Duration) -> bool {
         let mut connections = self.idle.lock();
         let now = self.clock.now();
         let count = connections.len();
@@ -67,7 +67,7 @@ impl ConnectionPool {
 impl PoolRoute {
     /// Takes the open connection that has received the most bytes. The server's TCP has then ramped up the furthest, so a
     /// large download starts at a high rate.
-    pub(in crate::upstream) fn take(&self) -> Option<Connection> {
+    pub(crate) fn take(&self) -> Option<Connection> {
         self.pool.close_idle_connections(IDLE_CONNECTION_TIMEOUT);
         let mut connections = self.pool.idle.lock();
         let warmest = |connections: &[IdleConnection]| {
@@ -89,7 +89,7 @@ impl PoolRoute {
 
     /// Keeps a connection whose responses have been read completely. Closes the connection instead if the pool is full,
     /// or if the connection is a tunnel whose place at the parent proxy another request needs.
-    pub(in crate::upstream) fn put(&self, connection: Connection) {
+    pub(crate) fn put(&self, connection: Connection) {
         // A detour is permitted for only one request.
         if connection.stream.blocks_requests_to_parent() || matches!(connection.hop, NextHop::Peer(_)) {
             return;

@@ -12,10 +12,10 @@ const READ_BYTES_MIN: u64 = 15 * 1024;
 static SHARE_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Counts one connection as busy until it is dropped.
-pub(in crate::upstream) struct ReadBufferShare(());
+pub(crate) struct ReadBufferShare(());
 
 impl ReadBufferShare {
-    pub(in crate::upstream) fn take() -> Self {
+    pub(crate) fn take() -> Self {
         SHARE_COUNT.fetch_add(1, Ordering::Relaxed);
         Self(())
     }

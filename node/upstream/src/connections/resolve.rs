@@ -6,13 +6,13 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::tasks;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 
 use super::destination::{HostSyntax, classify_host};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::tasks;
 
 /// Maximum number of cached host names.
 const CACHED_HOST_NAMES_MAX: usize = 1024;
@@ -34,7 +34,7 @@ type SystemResolver = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>
 
 /// A caching DNS resolver. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::upstream) struct HostResolver {
+pub(crate) struct HostResolver {
     system: SystemResolver,
     cache: Arc<Cache<Arc<str>, ResolvedHost>>,
     lookups: Arc<Semaphore>,
@@ -49,15 +49,15 @@ struct ResolvedHost {
 
 impl HostResolver {
     /// Creates a resolver that uses the system's name resolution.
-    pub(in crate::upstream) fn new(clock: Clock) -> Self {
+    pub(crate) fn new(clock: Clock) -> Self {
         #[cfg(debug_assertions)]
-        if let Some(network) = crate::os::simulation::network() {
+        if let Some(network) = imirror_base::os::simulation::network() {
             return Self::with_lookup_function(Arc::new(move |name| Ok(network.resolve(name))), clock);
         }
         Self::with_lookup_function(Arc::new(|name| Ok((name, 0).to_socket_addrs()?.map(|a| a.ip()).collect())), clock)
     }
 
-    pub(in crate::upstream) fn with_lookup_function(system: SystemResolver, clock: Clock) -> Self {
+    pub(crate) fn with_lookup_function(system: SystemResolver, clock: Clock) -> Self {
         let cached = Arc::new(Cache::new(CACHED_HOST_NAMES_MAX));
         Self { system, cache: cached, lookups: Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX)), clock }
     }
@@ -66,7 +66,7 @@ impl HostResolver {
     ///
     /// # Errors
     /// Fails with `NameNotFound` if the host cannot be resolved.
-    pub(in crate::upstream) async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
+    pub(crate) async fn resolve(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         match classify_host(host) {
             HostSyntax::Address(address) => return Ok(vec![address]),
             HostSyntax::Invalid => return Err(name_not_found_fault(host, "not a valid address")),
@@ -83,7 +83,7 @@ impl HostResolver {
     }
 
     /// Returns the cached addresses of a host, however old they are.
-    pub(in crate::upstream) fn cached_addresses(&self, host: &str) -> Vec<IpAddr> {
+    pub(crate) fn cached_addresses(&self, host: &str) -> Vec<IpAddr> {
         self.cache.get(host).map(|cached| cached.addresses).unwrap_or_default()
     }
 

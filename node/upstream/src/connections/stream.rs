@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use imirror_base::os::net;
+use imirror_cluster::links::PeerStream;
 use imirror_protocol::download::timeouts::DEADLINE;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -18,26 +20,24 @@ use tokio_rustls::client::TlsStream;
 use super::detour_slots::DetourSlot;
 use super::read_size::ReadBufferShare;
 use super::tls::ALPN_HTTP2;
-use crate::cluster::links::PeerStream;
-use crate::os::net;
-use crate::upstream::limits::queue::Ticket;
+use crate::limits::queue::Ticket;
 
 /// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(in crate::upstream) struct ReceivedBytesCounter {
+pub(crate) struct ReceivedBytesCounter {
     total: Arc<AtomicU64>,
     /// Whether the next write needs an acknowledgement within [`DEADLINE`].
     is_reused: Arc<AtomicBool>,
 }
 
 impl ReceivedBytesCounter {
-    pub(in crate::upstream) fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
     }
 
     /// Makes the stream fail if TCP does not acknowledge the next request within [`DEADLINE`], as happens once a firewall
     /// has forgotten the connection. The limit ends with the next received byte, so that a download survives an outage.
-    pub(in crate::upstream) fn expect_acknowledgement(&self) {
+    pub(crate) fn expect_acknowledgement(&self) {
         self.is_reused.store(true, Ordering::Relaxed);
     }
 }
@@ -54,9 +54,7 @@ pub struct UpstreamStream {
     _detour_slot: Option<Arc<DetourSlot>>,
 }
 
-pub(in crate::upstream) trait Transport:
-    AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin
-{
+pub(crate) trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {
     fn socket(&self) -> Option<&TcpStream>;
 }
 
@@ -86,7 +84,7 @@ impl Transport for tokio::io::DuplexStream {
 }
 
 impl UpstreamStream {
-    pub(in crate::upstream) fn plain(stream: impl Transport + 'static) -> Self {
+    pub(crate) fn plain(stream: impl Transport + 'static) -> Self {
         Self {
             transport: Box::new(stream),
             received: ReceivedBytesCounter::default(),
@@ -97,42 +95,42 @@ impl UpstreamStream {
         }
     }
 
-    pub(in crate::upstream) fn detour(stream: PeerStream, slot: Arc<DetourSlot>) -> Self {
+    pub(crate) fn detour(stream: PeerStream, slot: Arc<DetourSlot>) -> Self {
         Self { _detour_slot: Some(slot), ..Self::plain(stream) }
     }
 
-    pub(in crate::upstream) fn tls(mut stream: TlsStream<Self>) -> Self {
+    pub(crate) fn tls(mut stream: TlsStream<Self>) -> Self {
         let (inner, session) = stream.get_mut();
         let is_http2 = session.alpn_protocol() == Some(ALPN_HTTP2);
         let parent_ticket = inner.parent_ticket.take();
         Self { is_http2, parent_ticket, ..Self::plain(stream) }
     }
 
-    pub(in crate::upstream) fn with_parent_ticket(self, ticket: Ticket) -> Self {
+    pub(crate) fn with_parent_ticket(self, ticket: Ticket) -> Self {
         Self { parent_ticket: Some(ticket), ..self }
     }
 
     /// Returns whether the server selected HTTP/2 in the TLS handshake.
-    pub(in crate::upstream) fn is_http2(&self) -> bool {
+    pub(crate) fn is_http2(&self) -> bool {
         self.is_http2
     }
 
     /// Returns whether this stream is a tunnel, and other requests are waiting for a connection to the parent proxy.
-    pub(in crate::upstream) fn blocks_requests_to_parent(&self) -> bool {
+    pub(crate) fn blocks_requests_to_parent(&self) -> bool {
         self.parent_ticket.as_ref().is_some_and(|ticket| ticket.queue().has_waiting_requests())
     }
 
     /// Returns whether the server has neither closed an idle stream nor sent anything on it.
-    pub(in crate::upstream) fn is_open_and_silent(&mut self) -> bool {
+    pub(crate) fn is_open_and_silent(&mut self) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         Pin::new(self).poll_read(&mut cx, &mut ReadBuf::new(&mut [0])).is_pending()
     }
 
-    pub(in crate::upstream) fn has_lost_packets(&self) -> bool {
+    pub(crate) fn has_lost_packets(&self) -> bool {
         self.transport.socket().is_some_and(net::has_lost_packets)
     }
 
-    pub(in crate::upstream) fn received_bytes_counter(&self) -> ReceivedBytesCounter {
+    pub(crate) fn received_bytes_counter(&self) -> ReceivedBytesCounter {
         self.received.clone()
     }
 

@@ -5,6 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use imirror_base::fault::{Cause, Fault, RetryPolicy};
+use imirror_base::os::tasks;
 use imirror_common::certificates::tls_client_config;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, Error, InvalidMessage};
@@ -12,22 +14,20 @@ use tokio::sync::Mutex;
 use tokio_rustls::TlsConnector;
 
 use super::stream::UpstreamStream;
-use crate::fault::{Cause, Fault, RetryPolicy};
-use crate::os::tasks;
 
 /// The name of HTTP/2 in the TLS handshake (RFC 9113 section 3.2).
-pub(in crate::upstream) const ALPN_HTTP2: &[u8] = b"h2";
+pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 
 /// The TLS client configuration, loaded on first use.
 #[derive(Debug, Default)]
-pub(in crate::upstream) struct TlsClient(Mutex<Option<Arc<ClientConfig>>>);
+pub(crate) struct TlsClient(Mutex<Option<Arc<ClientConfig>>>);
 
 /// The TLS settings of a login. Its connections serve no request with other settings.
 #[derive(Clone)]
 pub struct PrivateTls {
     config: Arc<ClientConfig>,
     /// A number that no other settings have had in this process.
-    pub(in crate::upstream) id: u64,
+    pub(crate) id: u64,
 }
 
 impl PrivateTls {
@@ -40,7 +40,7 @@ impl PrivateTls {
 impl TlsClient {
     /// Trusts only these certificates instead of the platform's trust store.
     #[cfg(test)]
-    pub(in crate::upstream) fn trusting_only(certificates: Vec<rustls::pki_types::CertificateDer<'static>>) -> Self {
+    pub(crate) fn trusting_only(certificates: Vec<rustls::pki_types::CertificateDer<'static>>) -> Self {
         Self(Mutex::new(tls_client_config(certificates).unwrap_or_default()))
     }
 
@@ -49,7 +49,7 @@ impl TlsClient {
     /// # Errors
     /// Fails with `Cause::Tls`, which contains the reason. If the server has only closed the connection, as some
     /// servers do at their connection limit, the fault allows a retry from the same source.
-    pub(in crate::upstream) async fn handshake(
+    pub(crate) async fn handshake(
         &self,
         host: &str,
         stream: UpstreamStream,
@@ -83,7 +83,7 @@ impl TlsClient {
     ///
     /// # Errors
     /// If no certificates can be loaded, returns a message with the cause and the remedy.
-    pub(in crate::upstream) async fn config(&self) -> Result<Arc<ClientConfig>, String> {
+    pub(crate) async fn config(&self) -> Result<Arc<ClientConfig>, String> {
         let mut cached = self.0.lock().await;
         if let Some(config) = &*cached {
             return Ok(config.clone());

@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::{KeyHash, Url};
 use parking_lot::Mutex;
-
-use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, classify_url};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::Timestamp;
 
 /// How long an alarm outlasts its last failure if no probe would notice the recovery.
 pub(super) const UNPROBED_ALARM_TTL: Duration = Duration::from_secs(60);

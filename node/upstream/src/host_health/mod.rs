@@ -17,6 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, Response, StatusCode};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_cluster::declarations::Declaration;
+use imirror_content::Url;
+use imirror_content::rules::access::{AccessRequest, Admitted};
+use imirror_telemetry::status::{MirrorWeakness, WeakMirror};
 use tokio::sync::mpsc;
 
 use super::blocked::{self, is_refusal_page, is_squid_denial};
@@ -26,12 +32,6 @@ use super::connections::parent::EXCEPTION_ADVICE;
 use super::headers::{self, detach_headers_from_read_buffer};
 use super::request::UpstreamResponse;
 use super::routes::{PARENT_PROXY_KEY_PREFIX, Routes};
-use crate::cluster::declarations::Declaration;
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::os::clock::{Clock, Timestamp};
-use crate::rules::access::{AccessRequest, Admitted};
-use crate::telemetry::status::{MirrorWeakness, WeakMirror};
 use failing::{FailingServers, UNPROBED_ALARM_TTL};
 pub use outages::is_refusal_of_required_file;
 use outages::{HONOURED_RETRY_AFTER_MAX, PublicServers, is_overload_status, parse_retry_after};
@@ -216,7 +216,7 @@ impl HostHealth {
         })
     }
 
-    pub(crate) fn set_declared_outage(&self, declaration: Declaration) {
+    pub fn set_declared_outage(&self, declaration: Declaration) {
         *self.declared_outage.lock() = declaration;
     }
 

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use http::header::{DATE, RETRY_AFTER};
 use http::{HeaderMap, StatusCode};
+use imirror_base::os::clock::Timestamp;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::repository::root::locate_top_level_metadata;
+use imirror_content::rules::access::AccessRequest;
 use quick_cache::sync::Cache;
 
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url};
-use crate::os::clock::Timestamp;
-use crate::repository::root::locate_top_level_metadata;
-use crate::rules::access::AccessRequest;
-
 /// Maximum time for which a URL is avoided after a 429 or 503 response, however long its `Retry-After` is.
-pub(in crate::upstream) const HONOURED_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+pub(crate) const HONOURED_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
 const PUBLIC_SERVERS_MAX: usize = 4096;
 
@@ -48,17 +47,13 @@ pub fn is_refusal_of_required_file(url: &Url, status: StatusCode) -> bool {
         || locate_top_level_metadata(url).is_some_and(|metadata| metadata.kind.lists_packages())
 }
 
-pub(in crate::upstream) fn is_overload_status(status: StatusCode) -> bool {
+pub(crate) fn is_overload_status(status: StatusCode) -> bool {
     matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
 }
 
 /// Parses `Retry-After` (RFC 9110 section 10.2.3), capped at `max_wait`. A date is interpreted relative to the
 /// response's `Date` header, so that clock skew does not matter.
-pub(in crate::upstream) fn parse_retry_after(
-    headers: &HeaderMap,
-    now: Timestamp,
-    max_wait: Duration,
-) -> Option<Duration> {
+pub(crate) fn parse_retry_after(headers: &HeaderMap, now: Timestamp, max_wait: Duration) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match value.parse::<u64>() {
         Ok(seconds) => Duration::from_secs(seconds),

@@ -5,11 +5,10 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_content::Url;
 use parking_lot::Mutex;
-
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::os::clock::{Clock, Timestamp};
 
 /// Maximum number of records of upstream servers' recent responses and failures. When the table is full, the record
 /// that expires first is evicted.

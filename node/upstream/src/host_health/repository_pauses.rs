@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::{HeaderMap, Response, StatusCode};
+use imirror_base::config::Repo;
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Clock;
+use imirror_cluster::site::Site;
+use imirror_content::rules::build_files::is_build_file;
+use imirror_content::{KeyHash, Url};
 
 use super::outages::{HONOURED_RETRY_AFTER_MAX, parse_retry_after};
-use crate::cluster::site::Site;
-use crate::config::Repo;
-use crate::content::{KeyHash, Url};
-use crate::fault::Fault;
-use crate::os::clock::Clock;
-use crate::rules::build_files::is_build_file;
-use crate::upstream::request::UpstreamResponse;
+use crate::request::UpstreamResponse;
 
 /// The longest pause. A block can end long before its `Retry-After`, and only a request can show that.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const RETRIED_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The servers that can be paused. The site keeps the pauses themselves.
-pub(in crate::upstream) struct RepositoryPauses {
+pub(crate) struct RepositoryPauses {
     /// The `upstreams` of all named repositories, each with a trailing slash, and whether they have `keep_fresh`.
     base_urls: Vec<(String, bool)>,
     site: Site,
@@ -35,7 +35,7 @@ pub(in crate::upstream) struct RepositoryPauses {
 }
 
 impl RepositoryPauses {
-    pub(in crate::upstream) fn new(repos: &BTreeMap<String, Repo>, site: Site, clock: Clock) -> Self {
+    pub(crate) fn new(repos: &BTreeMap<String, Repo>, site: Site, clock: Clock) -> Self {
         let mut base_urls = Vec::new();
         for repo in repos.values() {
             for url in repo.upstreams.iter().filter_map(|url| Url::parse(url).ok()) {

@@ -2,11 +2,11 @@
 //! metadata only at the beginning of such an outage.
 
 use http::StatusCode;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::rules::stale_metadata::SOLE_HOST_STALE_PERIOD;
 use parking_lot::Mutex;
 
-use crate::os::clock::Timestamp;
-use crate::rules::stale_metadata::SOLE_HOST_STALE_PERIOD;
-use crate::upstream::connections::next_hop::NextHop;
+use crate::connections::next_hop::NextHop;
 
 /// The unreachable server (`HOST:PORT`), and when its stale metadata is last served. Unlike a health record, this does
 /// not expire between two requests.

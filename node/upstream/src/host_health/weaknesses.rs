@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::status::{MirrorWeakness, WeakMirror};
 use parking_lot::Mutex;
 
 use super::records::HEALTH_RECORD_TTL;
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::{MirrorWeakness, WeakMirror};
 
 const WEAK_MIRRORS_MAX: usize = 1024;
 

@@ -18,18 +18,18 @@ use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use imirror_base::fault::{Cause, Fault};
 
-use crate::fault::{Cause, Fault};
-use crate::upstream::body::BodySource;
-use crate::upstream::connections::next_hop::NextHop;
-use crate::upstream::connections::pool::{Connection, PoolRoute};
-use crate::upstream::connections::read_size::ReadBufferShare;
-use crate::upstream::connections::stream::UpstreamStream;
-use crate::upstream::limits::queue::Ticket;
-use crate::upstream::request::OutgoingRequest;
+use crate::body::BodySource;
+use crate::connections::next_hop::NextHop;
+use crate::connections::pool::{Connection, PoolRoute};
+use crate::connections::read_size::ReadBufferShare;
+use crate::connections::stream::UpstreamStream;
+use crate::limits::queue::Ticket;
+use crate::request::OutgoingRequest;
 
 /// Maximum size of the response headers in bytes, the same limit as in curl.
-pub(in crate::upstream) const RESPONSE_HEADER_BYTES_MAX: usize = 300 * 1024;
+pub(crate) const RESPONSE_HEADER_BYTES_MAX: usize = 300 * 1024;
 
 const RESPONSE_HEADER_COUNT_MAX: usize = 512;
 
@@ -37,11 +37,11 @@ const RESPONSE_HEADER_COUNT_MAX: usize = 512;
 pub type RequestBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
 /// A response whose body has not been read yet.
-pub(in crate::upstream) struct Exchange {
-    pub(in crate::upstream) response: Response<BodySource>,
-    pub(in crate::upstream) hop: NextHop,
+pub(crate) struct Exchange {
+    pub(crate) response: Response<BodySource>,
+    pub(crate) hop: NextHop,
     /// The lanes that the body occupies: at the parent proxy, if it forwards the request, and at the server.
-    pub(in crate::upstream) tickets: Vec<Ticket>,
+    pub(crate) tickets: Vec<Ticket>,
 }
 
 /// A connection during an exchange.
@@ -60,8 +60,8 @@ impl BusyConnection {
 }
 
 /// The body of an HTTP/1.1 response. Dropping it closes the connection.
-pub(in crate::upstream) struct Http1Body {
-    pub(in crate::upstream) incoming: Incoming,
+pub(crate) struct Http1Body {
+    pub(crate) incoming: Incoming,
     connection: BusyConnection,
     hop: NextHop,
     route: PoolRoute,
@@ -70,10 +70,7 @@ pub(in crate::upstream) struct Http1Body {
 impl Http1Body {
     /// Drives the connection and polls the body for its next frame. Both are polled twice, because hyper's connection
     /// delivers data only after the body has been polled for it.
-    pub(in crate::upstream) fn poll_frame(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         for _ in 0..2 {
             self.connection.drive(cx);
             let polled = Pin::new(&mut self.incoming).poll_frame(cx);
@@ -85,7 +82,7 @@ impl Http1Body {
     }
 
     /// Returns the connection to the pool after the end of the body, if the connection can carry another request.
-    pub(in crate::upstream) fn pool_connection(mut self) {
+    pub(crate) fn pool_connection(mut self) {
         self.connection.drive(&mut Context::from_waker(Waker::noop()));
         let Some(driver) = self.connection.driver else { return };
         if !self.connection.sender.is_ready() {
@@ -118,7 +115,7 @@ async fn http_handshake(stream: UpstreamStream, host: &Arc<str>, read_max: usize
 }
 
 /// Sends a request and waits for the response headers. The timeout is extended while an upload makes progress.
-pub(in crate::upstream) async fn send_request_on_connection(
+pub(crate) async fn send_request_on_connection(
     Connection { stream, hop }: Connection,
     request: &OutgoingRequest<'_>,
     body: Option<RequestBody>,
@@ -175,19 +172,19 @@ pub(in crate::upstream) async fn send_request_on_connection(
 }
 
 /// Returns whether the server keeps an HTTP/1.1 connection open after this response.
-pub(in crate::upstream) fn keeps_connection_open<B>(response: &Response<B>) -> bool {
+pub(crate) fn keeps_connection_open<B>(response: &Response<B>) -> bool {
     let values = response.headers().get_all(CONNECTION).iter();
     let mut options = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     response.version() == Version::HTTP_11 && !options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close"))
 }
 
-pub(in crate::upstream) fn no_response_fault(host: &Arc<str>, waited: Duration) -> Fault {
+pub(crate) fn no_response_fault(host: &Arc<str>, waited: Duration) -> Fault {
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
     Fault::new(Cause::NoResponse { host: host.clone(), waited_ms })
 }
 
 /// Converts a hyper error into a fault.
-pub(in crate::upstream) fn fault_from_hyper_error(host: &Arc<str>, error: &hyper::Error) -> Fault {
+pub(crate) fn fault_from_hyper_error(host: &Arc<str>, error: &hyper::Error) -> Fault {
     let mut detail = error.to_string();
     let mut kind = None;
     let mut source = Error::source(error);

@@ -14,17 +14,17 @@ use h2::client::SendRequest;
 use h2::{FlowControl, Reason, RecvStream, StreamId};
 use http::header::{HOST, HeaderValue};
 use http::{Method, StatusCode, Uri};
+use imirror_base::os::tasks;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep};
 
 use super::exchange::{Exchange, RESPONSE_HEADER_BYTES_MAX};
-use crate::os::tasks;
-use crate::upstream::body::BodySource;
-use crate::upstream::connections::next_hop::NextHop;
-use crate::upstream::connections::pool::Connection;
-use crate::upstream::connections::stream::{ReceivedBytesCounter, UpstreamStream};
-use crate::upstream::limits::limiter::LANE_REQUESTS_MAX;
+use crate::body::BodySource;
+use crate::connections::next_hop::NextHop;
+use crate::connections::pool::Connection;
+use crate::connections::stream::{ReceivedBytesCounter, UpstreamStream};
+use crate::limits::limiter::LANE_REQUESTS_MAX;
 
 /// The flow-control window of a stream, in bytes. It exceeds the largest TCP window that Linux uses by default, so it
 /// does not slow down a download on a long link. [`ReadGate`] keeps the window from filling up in memory.
@@ -51,7 +51,7 @@ const BUSY_CONNECTION_SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// A handle to an HTTP/2 connection. The connection closes when all handles and response bodies have been dropped.
 #[derive(Clone)]
-pub(in crate::upstream) struct Http2Connection {
+pub(crate) struct Http2Connection {
     sender: SendRequest<Bytes>,
     hop: NextHop,
     gate: Arc<Mutex<ReadGate>>,
@@ -82,7 +82,7 @@ impl Driver {
 impl Http2Connection {
     /// Starts HTTP/2 on a connection whose server has selected it. Does not wait for the server. All connections of a
     /// node share the counter `node_unread_bytes`.
-    pub(in crate::upstream) async fn start(
+    pub(crate) async fn start(
         Connection { stream, hop }: Connection,
         node_unread_bytes: Arc<AtomicUsize>,
     ) -> Result<Self, h2::Error> {
@@ -107,7 +107,7 @@ impl Http2Connection {
         Ok(Self { sender, hop, gate, driver, received })
     }
 
-    pub(in crate::upstream) fn hop(&self) -> &NextHop {
+    pub(crate) fn hop(&self) -> &NextHop {
         &self.hop
     }
 
@@ -122,25 +122,21 @@ impl Http2Connection {
 
     /// Returns whether further requests can join the running ones. The server's stream limit is assumed to be high enough
     /// until the server has announced it.
-    pub(in crate::upstream) fn can_be_shared(&self) -> bool {
+    pub(crate) fn can_be_shared(&self) -> bool {
         self.accepts_streams()
             && self.sender.current_max_send_streams() >= LANE_REQUESTS_MAX
             && !self.gate.lock().is_clogged()
     }
 
     /// Returns false once the connection has ended or the server has sent GOAWAY.
-    pub(in crate::upstream) fn accepts_streams(&self) -> bool {
+    pub(crate) fn accepts_streams(&self) -> bool {
         let is_ready = self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
         matches!(is_ready, Poll::Ready(Ok(()))) && self.sender.current_max_send_streams() > 0
     }
 
     /// Sends a request without a body to the absolute URL `uri`, and waits for the response headers. The caller must
     /// apply a timeout.
-    pub(in crate::upstream) async fn send(
-        &self,
-        mut request: http::Request<()>,
-        uri: Uri,
-    ) -> Result<Exchange, h2::Error> {
+    pub(crate) async fn send(&self, mut request: http::Request<()>, uri: Uri) -> Result<Exchange, h2::Error> {
         *request.uri_mut() = uri;
         request.headers_mut().remove(HOST);
         // Without this header, a server should send its responses one after another (RFC 9218 section 10).
@@ -167,7 +163,7 @@ impl Http2Connection {
 
     /// Waits until a stream that receives nothing from now on counts as stalled. That takes `silence`, or longer while
     /// the connection is busy with other streams. Returns whether the connection was still busy.
-    pub(in crate::upstream) fn wait_until_stalled(&self, silence: Duration) -> impl Future<Output = bool> + use<> {
+    pub(crate) fn wait_until_stalled(&self, silence: Duration) -> impl Future<Output = bool> + use<> {
         let received = self.received.clone();
         async move {
             let deadline = Instant::now() + STREAM_SILENCE_ON_BUSY_CONNECTION_MAX;
@@ -195,7 +191,7 @@ pub async fn unless_starved<T>(stalled: impl Future<Output = bool>, work: impl F
 
 /// Returns whether a request failed in a way that a correct server causes: the server has closed the connection, has
 /// sent GOAWAY without an error, or has declined a stream above its limit.
-pub(in crate::upstream) fn is_routine_failure(error: &h2::Error) -> bool {
+pub(crate) fn is_routine_failure(error: &h2::Error) -> bool {
     match error.reason() {
         Some(Reason::NO_ERROR) => error.is_go_away(),
         Some(reason) => reason == Reason::REFUSED_STREAM,
@@ -204,9 +200,9 @@ pub(in crate::upstream) fn is_routine_failure(error: &h2::Error) -> bool {
 }
 
 /// The body of an HTTP/2 response. Dropping it before the end resets the stream.
-pub(in crate::upstream) struct Http2Body {
+pub(crate) struct Http2Body {
     stream: RecvStream,
-    pub(in crate::upstream) connection: Http2Connection,
+    pub(crate) connection: Http2Connection,
     is_waiting: bool,
 }
 
@@ -216,7 +212,7 @@ impl Http2Body {
         Self { stream, connection, is_waiting: false }
     }
 
-    pub(in crate::upstream) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+    pub(crate) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         let mut polled = self.stream.poll_data(cx);
         if polled.is_pending() && !self.is_waiting {
             self.connection.read_arrived_frames();

@@ -15,23 +15,23 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{HeaderName, HeaderValue, Response, StatusCode, Version};
+use imirror_base::fault::Fault;
 use imirror_common::hashing::digest_of;
+use imirror_content::family::ExpectedChecksum;
+use imirror_content::{Digest, Url};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
 
 use super::exchange::Exchange;
-use crate::content::{Digest, Url};
-use crate::family::ExpectedChecksum;
-use crate::fault::Fault;
-use crate::upstream::body::BodySource;
-use crate::upstream::connections::next_hop::NextHop;
-use crate::upstream::connections::pool::{Connection, PoolRoute};
-use crate::upstream::connections::stream::{ReceivedBytesCounter, UpstreamStream};
-use crate::upstream::limits::limiter::{SMALL_FILE_BYTES_MAX, count};
-use crate::upstream::limits::queue::Ticket;
-use crate::upstream::redirect::is_redirect_to_same_name;
-use crate::upstream::request::OutgoingRequest;
+use crate::body::BodySource;
+use crate::connections::next_hop::NextHop;
+use crate::connections::pool::{Connection, PoolRoute};
+use crate::connections::stream::{ReceivedBytesCounter, UpstreamStream};
+use crate::limits::limiter::{SMALL_FILE_BYTES_MAX, count};
+use crate::limits::queue::Ticket;
+use crate::redirect::is_redirect_to_same_name;
+use crate::request::OutgoingRequest;
 
 /// A request that the node has put behind others is sent again if the server is silent for this long, because some servers
 /// drop pipelined requests.
@@ -52,7 +52,7 @@ const HEADER_COUNT_MAX: usize = 100;
 
 /// The way in which the response to a pipelined request is told from the responses to the other requests.
 #[derive(Clone, Copy)]
-pub(in crate::upstream) enum FileIdentity<'a> {
+pub(crate) enum FileIdentity<'a> {
     /// The file has this digest and length.
     Checksum(&'a Digest, u64),
     /// The file is an OpenPGP signature, and no other request in the pipeline is for a signature. pacman requests one
@@ -62,7 +62,7 @@ pub(in crate::upstream) enum FileIdentity<'a> {
 
 impl<'a> FileIdentity<'a> {
     /// Returns the identity of a file, or `None` if the file cannot be identified.
-    pub(in crate::upstream) fn of(url: &Url, checksum: Option<&'a ExpectedChecksum>) -> Option<Self> {
+    pub(crate) fn of(url: &Url, checksum: Option<&'a ExpectedChecksum>) -> Option<Self> {
         let Some(ExpectedChecksum { digest, size }) = checksum else {
             return is_package_signature(url).then_some(Self::OnlySignature);
         };
@@ -78,12 +78,12 @@ impl<'a> FileIdentity<'a> {
     }
 }
 
-pub(in crate::upstream) fn is_package_signature(url: &Url) -> bool {
+pub(crate) fn is_package_signature(url: &Url) -> bool {
     url.path().ends_with(".sig") && url.path().contains(".pkg.tar")
 }
 
 /// The reason why a pipelined request has no usable response.
-pub(in crate::upstream) enum PipelineFailure {
+pub(crate) enum PipelineFailure {
     /// No connection could be established.
     NoConnection(Fault),
     /// The server sent this error status, which may belong to another request.
@@ -102,7 +102,7 @@ use PipelineFailure::{Interrupted, Mishandled, NotReached};
 /// previous request passes on the reading half. A request that fails or is cancelled passes on nothing, which fails all
 /// later requests. Dropping a pipeline whose responses have all been read returns the connection to the pool.
 #[derive(Default)]
-pub(in crate::upstream) struct Pipeline {
+pub(crate) struct Pipeline {
     state: Mutex<PipelineState>,
     /// The lengths of the files whose responses have not begun, each with its number of requests.
     awaited_lengths: parking_lot::Mutex<BTreeMap<u64, usize>>,
@@ -146,7 +146,7 @@ impl Pipeline {
     /// Sends a GET request and returns the response that matches `identity`. The first request takes an idle connection,
     /// or else awaits `connect`. A large body is read in pieces of about `read_max` bytes at most. `may_use` decides
     /// whether the request can use a connection that another request has opened.
-    pub(in crate::upstream) async fn exchange(
+    pub(crate) async fn exchange(
         &self,
         OutgoingRequest { url, head: request, route, requester, .. }: &OutgoingRequest<'_>,
         ticket: &Ticket,
@@ -254,16 +254,16 @@ async fn wait_for_reader(
 }
 
 /// The body of a streamed response. Dropping it before its end fails the later requests of the pipeline.
-pub(in crate::upstream) struct PipelinedBody {
+pub(crate) struct PipelinedBody {
     reader: ResponseReader,
-    pub(in crate::upstream) remaining: u64,
+    pub(crate) remaining: u64,
     read_max: usize,
     to_next_request: Option<oneshot::Sender<ResponseReader>>,
 }
 
 impl PipelinedBody {
     /// Returns the next bytes. Must be called only while some remain.
-    pub(in crate::upstream) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
+    pub(crate) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
         let ResponseReader { stream, buffer, .. } = &mut self.reader;
         let remaining = usize::try_from(self.remaining).unwrap_or(usize::MAX);
         if buffer.capacity() == 0 {
@@ -278,7 +278,7 @@ impl PipelinedBody {
     }
 
     /// Lets the next request read its response, after the end of this body.
-    pub(in crate::upstream) fn pass_connection_on(self) {
+    pub(crate) fn pass_connection_on(self) {
         if let Some(to_next_request) = self.to_next_request {
             let _ = to_next_request.send(self.reader);
         }

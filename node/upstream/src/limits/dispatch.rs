@@ -8,30 +8,30 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use http::header::{RANGE, RETRY_AFTER};
 use http::{Method, Response, StatusCode, Version};
+use imirror_base::fault::{Cause, Fault, RetryPolicy};
+use imirror_base::os::clock::Clock;
+use imirror_content::Url;
+use imirror_content::family::{ContentClass, classify_url};
+use imirror_content::rules::{carries_credentials, quirks};
 use imirror_protocol::download::timeouts::DEADLINE;
+use imirror_telemetry::status::UpstreamLimit;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::file_refusal::{PassedChecks, check_for_room};
 use super::limiter::{Priority, RETRY_PAUSE, Refusal, RequestProfile};
 use super::queue::{HostQueue, HostQueues, Ticket, Turn};
-use crate::content::Url;
-use crate::family::{ContentClass, classify_url};
-use crate::fault::{Cause, Fault, RetryPolicy};
-use crate::os::clock::Clock;
-use crate::rules::{carries_credentials, quirks};
-use crate::telemetry::status::UpstreamLimit;
-use crate::upstream::connections::next_hop::NextHop;
-use crate::upstream::credentials::Credentials;
-use crate::upstream::host_health::HostHealth;
-use crate::upstream::host_health::outages::{is_overload_status, parse_retry_after};
-use crate::upstream::http_versions::exchange::{Exchange, keeps_connection_open};
-use crate::upstream::http_versions::http2::{Http2Connection, is_routine_failure, unless_starved};
-use crate::upstream::http_versions::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
-use crate::upstream::redirect::is_redirect_to_same_name;
-use crate::upstream::request::{OutgoingRequest, Request, Sender, UpstreamResponse, origin_of};
-use crate::upstream::routes::Routes;
-use crate::upstream::transport::{AttemptResult, HttpTransport};
-use crate::upstream::{blocked, headers};
+use crate::connections::next_hop::NextHop;
+use crate::credentials::Credentials;
+use crate::host_health::HostHealth;
+use crate::host_health::outages::{is_overload_status, parse_retry_after};
+use crate::http_versions::exchange::{Exchange, keeps_connection_open};
+use crate::http_versions::http2::{Http2Connection, is_routine_failure, unless_starved};
+use crate::http_versions::pipelining::{FileIdentity, Pipeline, PipelineFailure, is_package_signature};
+use crate::redirect::is_redirect_to_same_name;
+use crate::request::{OutgoingRequest, Request, Sender, UpstreamResponse, origin_of};
+use crate::routes::Routes;
+use crate::transport::{AttemptResult, HttpTransport};
+use crate::{blocked, headers};
 use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached};
 
 /// A file of at least this many bytes uses HTTP/1.1, which takes less CPU time for each byte.
@@ -153,7 +153,7 @@ pub struct HostLimits {
 }
 
 impl HostLimits {
-    pub(in crate::upstream) fn new(
+    pub(crate) fn new(
         routes: Arc<Routes>,
         host_health: Arc<HostHealth>,
         transport: Arc<HttpTransport>,
@@ -201,7 +201,7 @@ impl HostLimits {
     }
 
     /// Sends a request without a body under the limits of its host.
-    pub(in crate::upstream) async fn send(&self, request: &OutgoingRequest<'_>) -> Result<Exchange, Fault> {
+    pub(crate) async fn send(&self, request: &OutgoingRequest<'_>) -> Result<Exchange, Fault> {
         request.requester.work.place.wait_for_earlier_requests().await;
         let _unanswered = request.requester.count_unanswered();
         let mut queued = self.enqueue(request);
@@ -427,12 +427,12 @@ impl HostLimits {
     }
 
     #[cfg(test)]
-    pub(in crate::upstream) fn queues(&self) -> &HostQueues {
+    pub(crate) fn queues(&self) -> &HostQueues {
         &self.queues
     }
 
     #[cfg(test)]
-    pub(in crate::upstream) fn unread_bytes(&self) -> &AtomicUsize {
+    pub(crate) fn unread_bytes(&self) -> &AtomicUsize {
         &self.unread_bytes
     }
 }

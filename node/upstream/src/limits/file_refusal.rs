@@ -4,12 +4,12 @@
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_content::Url;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::limiter::LIMIT_LIFETIME;
 use super::queue::Ticket;
-use crate::content::Url;
 
 /// A file is the cause if it is refused after this many passed checks in a row. One check is not enough if other
 /// requests begin meanwhile, because they may take the free place.
@@ -17,7 +17,7 @@ const PASSED_CHECKS_MAX: u32 = 4;
 
 /// What the checks of one host have shown.
 #[derive(Default)]
-pub(in crate::upstream) struct LimitChecks {
+pub(crate) struct LimitChecks {
     /// When the last passed check began, and how many downloads ran throughout it. The lock is held during a check, so
     /// that the requests that are refused together share the next one.
     last_passed: tokio::sync::Mutex<Option<(Instant, usize)>>,
@@ -26,7 +26,7 @@ pub(in crate::upstream) struct LimitChecks {
 }
 
 impl LimitChecks {
-    pub(in crate::upstream) fn record_sign_of_limit(&self) {
+    pub(crate) fn record_sign_of_limit(&self) {
         *self.limit_seen_at.lock() = Some(Instant::now());
     }
 
@@ -37,7 +37,7 @@ impl LimitChecks {
 
 /// The checks that the host has passed between the consecutive refusals of one request.
 #[derive(Clone, Copy)]
-pub(in crate::upstream) struct PassedChecks {
+pub(crate) struct PassedChecks {
     count: u32,
     /// The number of downloads beside which the host has accepted the last check.
     downloads: usize,
@@ -45,7 +45,7 @@ pub(in crate::upstream) struct PassedChecks {
 
 impl PassedChecks {
     /// Returns whether no limit explains a further refusal, during which `other_lanes` connections were in use.
-    pub(in crate::upstream) fn rule_out_limit(self, other_lanes: usize, host: &LimitChecks) -> bool {
+    pub(crate) fn rule_out_limit(self, other_lanes: usize, host: &LimitChecks) -> bool {
         if other_lanes <= self.downloads {
             return true;
         }

@@ -20,13 +20,13 @@ pub struct RequestOrder(Mutex<Vec<watch::Receiver<bool>>>);
 
 /// A request's place in a [`RequestOrder`]. The default place has no predecessors.
 #[derive(Default)]
-pub(in crate::upstream) struct PlaceInOrder {
+pub(crate) struct PlaceInOrder {
     has_source: watch::Sender<bool>,
     earlier: Vec<watch::Receiver<bool>>,
 }
 
 impl RequestOrder {
-    pub(in crate::upstream) fn next_place(&self) -> PlaceInOrder {
+    pub(crate) fn next_place(&self) -> PlaceInOrder {
         let mut undecided = self.0.lock();
         undecided.retain(|has_source| has_source.has_changed().is_ok_and(|has_changed| !has_changed));
         let place = PlaceInOrder { has_source: watch::Sender::default(), earlier: undecided.clone() };
@@ -38,7 +38,7 @@ impl RequestOrder {
 impl PlaceInOrder {
     /// Waits until each earlier request has a source or has ended. Returns at once if this request already has a
     /// source, for example when it is retried.
-    pub(in crate::upstream) async fn wait_for_earlier_requests(&self) {
+    pub(crate) async fn wait_for_earlier_requests(&self) {
         if !self.earlier.is_empty() && !*self.has_source.borrow() {
             let mut earlier = self.earlier.clone();
             let _ = timeout(WAIT_FOR_EARLIER_REQUESTS_MAX, join_all(earlier.iter_mut().map(|it| it.changed()))).await;
@@ -46,12 +46,12 @@ impl PlaceInOrder {
     }
 
     /// Returns whether the client has pipelined further requests after this one, which has no source yet.
-    pub(in crate::upstream) fn has_later_requests(&self) -> bool {
+    pub(crate) fn has_later_requests(&self) -> bool {
         // `RequestOrder` holds one receiver of this channel, so any further receiver belongs to a later request.
         self.has_source.receiver_count() > 1
     }
 
-    pub(in crate::upstream) fn record_source(&self) {
+    pub(crate) fn record_source(&self) {
         self.has_source.send_replace(true);
     }
 }

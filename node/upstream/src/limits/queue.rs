@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::tasks;
+use imirror_content::Url;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -12,13 +15,10 @@ use tokio::time::{Instant, sleep};
 use super::file_refusal::LimitChecks;
 use super::limiter::{Action, HostLimiter, LaneId, Refusal, RequestId, RequestProfile, TICK, Transport, Waiter};
 use super::requester::UpstreamWork;
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::os::tasks;
-use crate::upstream::Requester;
-use crate::upstream::connections::pool::IDLE_CONNECTIONS_PER_SERVER_MAX;
-use crate::upstream::http_versions::http2::Http2Connection;
-use crate::upstream::http_versions::pipelining::Pipeline;
+use crate::Requester;
+use crate::connections::pool::IDLE_CONNECTIONS_PER_SERVER_MAX;
+use crate::http_versions::http2::Http2Connection;
+use crate::http_versions::pipelining::Pipeline;
 
 /// How long the node remembers that a host has mishandled HTTP/2 or pipelining.
 const HOST_MEMORY: Duration = Duration::from_secs(600);
@@ -27,18 +27,18 @@ const HOST_MEMORY: Duration = Duration::from_secs(600);
 const IDLE_HOSTS_MAX: usize = 1024;
 
 /// The queues of all upstream servers, by scheme, host and port.
-pub(in crate::upstream) struct HostQueues {
+pub(crate) struct HostQueues {
     queues: Mutex<HashMap<Arc<str>, Arc<HostQueue>>>,
     connections_max: usize,
 }
 
 impl HostQueues {
     /// Creates the queues for hosts to each of which one client can cause `connections_max` connections.
-    pub(in crate::upstream) fn new(connections_max: usize) -> Self {
+    pub(crate) fn new(connections_max: usize) -> Self {
         Self { queues: Mutex::default(), connections_max }
     }
 
-    pub(in crate::upstream) fn enqueue(&self, origin: &str, profile: RequestProfile, requester: &Requester) -> Ticket {
+    pub(crate) fn enqueue(&self, origin: &str, profile: RequestProfile, requester: &Requester) -> Ticket {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(origin) {
             return queue.enqueue(profile, requester);
@@ -56,7 +56,7 @@ impl HostQueues {
 
     /// Closes the HTTP/2 connections that have been idle for `timeout`, and returns whether there were any. Also drops
     /// the queues that have nothing left to remember.
-    pub(in crate::upstream) fn close_idle_connections(&self, timeout: Duration) -> bool {
+    pub(crate) fn close_idle_connections(&self, timeout: Duration) -> bool {
         let now = Instant::now();
         let mut has_closed = false;
         self.queues.lock().retain(|_, queue| {
@@ -68,11 +68,11 @@ impl HostQueues {
         has_closed
     }
 
-    pub(in crate::upstream) fn all(&self) -> Vec<Arc<HostQueue>> {
+    pub(crate) fn all(&self) -> Vec<Arc<HostQueue>> {
         self.queues.lock().values().cloned().collect()
     }
 
-    pub(in crate::upstream) fn get(&self, origin: &str) -> Option<Arc<HostQueue>> {
+    pub(crate) fn get(&self, origin: &str) -> Option<Arc<HostQueue>> {
         self.queues.lock().get(origin).cloned()
     }
 }
@@ -81,13 +81,13 @@ impl HostQueues {
 ///
 /// The lock of a server's queue is taken before that of the connection pool, and the lock of the parent proxy's queue
 /// is taken last.
-pub(in crate::upstream) struct HostQueue {
+pub(crate) struct HostQueue {
     /// The name of the host in messages.
-    pub(in crate::upstream) name: Arc<str>,
+    pub(crate) name: Arc<str>,
     state: Mutex<QueueState>,
     progress: AtomicU64,
     progress_at: Mutex<Option<Instant>>,
-    pub(in crate::upstream) limit_checks: LimitChecks,
+    pub(crate) limit_checks: LimitChecks,
 }
 
 #[derive(Default)]
@@ -135,7 +135,7 @@ impl QueueState {
 }
 
 impl HostQueue {
-    pub(in crate::upstream) fn new(name: &str, connections_max: usize) -> Arc<Self> {
+    pub(crate) fn new(name: &str, connections_max: usize) -> Arc<Self> {
         let state = QueueState { limiter: HostLimiter::new(connections_max), ..QueueState::default() };
         Arc::new(Self {
             name: name.into(),
@@ -146,7 +146,7 @@ impl HostQueue {
         })
     }
 
-    pub(in crate::upstream) fn enqueue(self: &Arc<Self>, mut profile: RequestProfile, requester: &Requester) -> Ticket {
+    pub(crate) fn enqueue(self: &Arc<Self>, mut profile: RequestProfile, requester: &Requester) -> Ticket {
         let (sender, receiver) = watch::channel(TicketState::Waiting);
         let work = &requester.work;
         let mut links = work.links.lock();
@@ -162,12 +162,7 @@ impl HostQueue {
         Ticket { queue: self.clone(), id, state: receiver, work: work.clone() }
     }
 
-    pub(in crate::upstream) fn replace_waiter(
-        self: &Arc<Self>,
-        id: RequestId,
-        old: Option<Waiter>,
-        new: Option<Waiter>,
-    ) {
+    pub(crate) fn replace_waiter(self: &Arc<Self>, id: RequestId, old: Option<Waiter>, new: Option<Waiter>) {
         self.update(|state, _| {
             if let Some(waiter) = new {
                 state.limiter.set_waiting(id, waiter, true);
@@ -179,64 +174,64 @@ impl HostQueue {
     }
 
     /// Returns the number of concurrent downloads that the host is known to accept, if it has a limit.
-    pub(in crate::upstream) fn learned_limit(&self) -> Option<usize> {
+    pub(crate) fn learned_limit(&self) -> Option<usize> {
         self.state.lock().limiter.confirmed_limit(Instant::now())
     }
 
     /// Records a public file that the host is sending.
-    pub(in crate::upstream) fn record_served_file(&self, url: &Url) {
+    pub(crate) fn record_served_file(&self, url: &Url) {
         self.state.lock().last_served_file = Some(url.clone());
     }
 
-    pub(in crate::upstream) fn record_whether_redirecting(&self, is_redirecting: bool) {
+    pub(crate) fn record_whether_redirecting(&self, is_redirecting: bool) {
         self.state.lock().is_redirecting = is_redirecting;
     }
 
-    pub(in crate::upstream) fn last_served_file(&self) -> Option<Url> {
+    pub(crate) fn last_served_file(&self) -> Option<Url> {
         self.state.lock().last_served_file.clone()
     }
 
-    pub(in crate::upstream) fn is_restricted(&self) -> bool {
+    pub(crate) fn is_restricted(&self) -> bool {
         self.state.lock().limiter.has_limit(Instant::now())
     }
 
-    pub(in crate::upstream) fn has_demand(&self) -> bool {
+    pub(crate) fn has_demand(&self) -> bool {
         self.state.lock().limiter.has_demand()
     }
 
-    pub(in crate::upstream) fn is_demand_blocked(&self) -> bool {
+    pub(crate) fn is_demand_blocked(&self) -> bool {
         self.state.lock().limiter.is_demand_blocked()
     }
 
-    pub(in crate::upstream) fn has_waiting_requests(&self) -> bool {
+    pub(crate) fn has_waiting_requests(&self) -> bool {
         !self.state.lock().waiting.is_empty()
     }
 
     /// Returns a number that increases whenever the host sends something.
-    pub(in crate::upstream) fn progress(&self) -> u64 {
+    pub(crate) fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
     }
 
     /// Returns when the host last sent something, unless it has refused the request `id`. Its other responses can fill
     /// the uplink and delay that request, but show that the host is working.
-    pub(in crate::upstream) fn last_activity_for(&self, id: RequestId) -> Option<Instant> {
+    pub(crate) fn last_activity_for(&self, id: RequestId) -> Option<Instant> {
         let progress_at = (*self.progress_at.lock())?;
         if self.state.lock().limiter.is_retry(id) { None } else { Some(progress_at) }
     }
 
     /// Returns whether a lane may use HTTP/2. Servers that limit their visitors count each stream as a download, but a
     /// whole pipeline as one.
-    pub(in crate::upstream) fn allows_http2(&self) -> bool {
+    pub(crate) fn allows_http2(&self) -> bool {
         !self.is_restricted() && self.state.lock().http2_avoided_until < Some(Instant::now())
     }
 
-    pub(in crate::upstream) fn take_idle_http2(&self) -> Option<Http2Connection> {
+    pub(crate) fn take_idle_http2(&self) -> Option<Http2Connection> {
         let idle = &mut self.state.lock().idle_http2;
         std::iter::from_fn(|| idle.pop()).map(|(connection, _)| connection).find(Http2Connection::accepts_streams)
     }
 
     /// Records that the host has mishandled HTTP/2. Running streams continue, and new requests use HTTP/1.1.
-    pub(in crate::upstream) fn avoid_http2(&self, reason: &dyn std::fmt::Display) {
+    pub(crate) fn avoid_http2(&self, reason: &dyn std::fmt::Display) {
         tracing::debug!(host = &*self.name, %reason, "HTTP/2 failed, so the node uses HTTP/1.1");
         let mut state = self.state.lock();
         state.http2_avoided_until = Some(Instant::now() + HOST_MEMORY);
@@ -244,7 +239,7 @@ impl HostQueue {
         state.idle_http2.clear();
     }
 
-    pub(in crate::upstream) fn avoid_pipelining(&self) {
+    pub(crate) fn avoid_pipelining(&self) {
         let mut state = self.state.lock();
         state.pipelining_avoided_until = Some(Instant::now() + HOST_MEMORY);
         state.limiter.supports_pipelining = false;
@@ -283,7 +278,7 @@ impl HostQueue {
 }
 
 /// The way in which a request can now be sent.
-pub(in crate::upstream) enum Turn {
+pub(crate) enum Turn {
     /// The request opens a connection, or takes an idle one.
     Connection,
     Pipeline(Arc<Pipeline>),
@@ -292,7 +287,7 @@ pub(in crate::upstream) enum Turn {
 }
 
 /// A request's place in a host's queue, and later its lane. Dropping the ticket frees either.
-pub(in crate::upstream) struct Ticket {
+pub(crate) struct Ticket {
     queue: Arc<HostQueue>,
     id: RequestId,
     state: watch::Receiver<TicketState>,
@@ -300,7 +295,7 @@ pub(in crate::upstream) struct Ticket {
 }
 
 impl Ticket {
-    pub(in crate::upstream) fn queue(&self) -> &Arc<HostQueue> {
+    pub(crate) fn queue(&self) -> &Arc<HostQueue> {
         &self.queue
     }
 
@@ -308,11 +303,7 @@ impl Ticket {
     ///
     /// # Errors
     /// Fails with `Limit` if the host sends nothing at all for `timeout`.
-    pub(in crate::upstream) async fn wait_for_turn(
-        &self,
-        requester: &Requester,
-        timeout: Duration,
-    ) -> Result<Turn, Fault> {
+    pub(crate) async fn wait_for_turn(&self, requester: &Requester, timeout: Duration) -> Result<Turn, Fault> {
         let mut states = self.state.clone();
         let mut queued = None;
         loop {
@@ -351,20 +342,20 @@ impl Ticket {
     }
 
     /// Records that the host has sent something, which keeps the requests in its queue from timing out.
-    pub(in crate::upstream) fn record_progress(&self) {
+    pub(crate) fn record_progress(&self) {
         self.queue.progress.fetch_add(1, Ordering::Relaxed);
         *self.queue.progress_at.lock() = Some(Instant::now());
     }
 
     /// Records that `received` more bytes of the response have arrived, and how many are known to follow.
-    pub(in crate::upstream) fn record_bytes(&self, received: u64, bytes_to_come: u64) {
+    pub(crate) fn record_bytes(&self, received: u64, bytes_to_come: u64) {
         self.record_progress();
         self.queue.update(|state, now| state.limiter.record_bytes(self.id, received, bytes_to_come, now));
     }
 
     /// Records that the host has responded without refusing the request. `is_persistent_http1` is known only after a
     /// file has been sent.
-    pub(in crate::upstream) fn accept(&self, is_persistent_http1: Option<bool>) {
+    pub(crate) fn accept(&self, is_persistent_http1: Option<bool>) {
         self.record_progress();
         self.queue.update(|QueueState { limiter, pipelining_avoided_until, .. }, now| {
             if let Some(is_persistent) = is_persistent_http1 {
@@ -379,12 +370,12 @@ impl Ticket {
     }
 
     /// Records a refusal. Returns true if the request must wait for another turn, and false if the refusal is final.
-    pub(in crate::upstream) fn refuse(&self, refusal: Refusal) -> bool {
+    pub(crate) fn refuse(&self, refusal: Refusal) -> bool {
         self.leave_lane_if(|limiter, now| limiter.refuse(self.id, refusal, now))
     }
 
     /// Makes the request wait for another turn. Unless `may_share` is set, it then gets a connection of its own.
-    pub(in crate::upstream) fn requeue(&self, may_share: bool) {
+    pub(crate) fn requeue(&self, may_share: bool) {
         self.leave_lane_if(|limiter, now| {
             limiter.requeue(self.id, may_share, now);
             true
@@ -399,27 +390,27 @@ impl Ticket {
     }
 
     /// Returns the number of connections to the host that other requests use or are opening, during this request's turn.
-    pub(in crate::upstream) fn other_lane_count(&self) -> usize {
+    pub(crate) fn other_lane_count(&self) -> usize {
         self.queue.state.lock().limiter.lane_count().saturating_sub(1)
     }
 
-    pub(in crate::upstream) fn other_served_lanes(&self) -> BTreeSet<LaneId> {
+    pub(crate) fn other_served_lanes(&self) -> BTreeSet<LaneId> {
         self.queue.state.lock().limiter.other_served_lanes(self.id)
     }
 
     /// Returns whether no other connection to the host has been in use during this turn.
-    pub(in crate::upstream) fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         self.queue.state.lock().limiter.is_alone(self.id)
     }
 
     /// Returns whether this is the request's first attempt, and the host is serving other connections.
-    pub(in crate::upstream) fn may_be_over_limit(&self) -> bool {
+    pub(crate) fn may_be_over_limit(&self) -> bool {
         let limiter = &self.queue.state.lock().limiter;
         !limiter.is_alone(self.id) && !limiter.is_retry(self.id) && limiter.is_serving(Instant::now())
     }
 
     /// Makes this request's HTTP/2 connection available to other requests, now and after this request has ended.
-    pub(in crate::upstream) fn share_http2_connection(&self, connection: &Http2Connection) {
+    pub(crate) fn share_http2_connection(&self, connection: &Http2Connection) {
         self.queue.update(|state, _| {
             if let TicketState::Running(lane, _) = *self.state.borrow() {
                 state.http2.insert(lane, connection.clone());

@@ -10,6 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use imirror_base::fault::Fault;
+use imirror_content::rules::access::Admitted;
+use imirror_content::{KeyHash, Url};
 use imirror_protocol::download::timeouts::DEADLINE;
 use imirror_protocol::download::{Standing, WaitingClient};
 use parking_lot::Mutex;
@@ -19,10 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::limiter::{ClientId, Parallelism, RequestId, TICK, Waiter, count};
 use super::order::{PlaceInOrder, RequestOrder};
 use super::queue::HostQueue;
-use crate::content::{KeyHash, Url};
-use crate::fault::Fault;
-use crate::rules::access::Admitted;
-use crate::upstream::Timeouts;
+use crate::Timeouts;
 
 /// The longest wait for upstream if there is a fallback. apt and dnf give up after 30 seconds without a response.
 const WAIT_WITH_FALLBACK_MAX: Duration = Duration::from_secs(25);
@@ -32,7 +32,7 @@ const WAIT_WITH_FALLBACK_MAX: Duration = Duration::from_secs(25);
 #[derive(Clone)]
 pub struct Requester<A = Result<Admitted, String>> {
     interest: Arc<Mutex<Interest>>,
-    pub(in crate::upstream) work: Arc<UpstreamWork>,
+    pub(crate) work: Arc<UpstreamWork>,
     admission: A,
 }
 
@@ -52,9 +52,9 @@ type JoinedClient = (Weak<Mutex<Interest>>, Standing);
 
 /// The upstream requests of one requester.
 #[derive(Default)]
-pub(in crate::upstream) struct UpstreamWork {
-    pub(in crate::upstream) links: Mutex<WorkLinks>,
-    pub(in crate::upstream) place: PlaceInOrder,
+pub(crate) struct UpstreamWork {
+    pub(crate) links: Mutex<WorkLinks>,
+    pub(crate) place: PlaceInOrder,
     /// The requests that would have gone to the same mirror without a node, by their IDs. No other lock is held with this.
     clients: Mutex<BTreeMap<u64, JoinedClient>>,
     progress: watch::Sender<WorkProgress>,
@@ -69,10 +69,10 @@ pub(in crate::upstream) struct UpstreamWork {
 }
 
 #[derive(Default)]
-pub(in crate::upstream) struct WorkLinks {
+pub(crate) struct WorkLinks {
     /// The waiting clients, each with its number of requests.
-    pub(in crate::upstream) waiters: BTreeMap<Waiter, usize>,
-    pub(in crate::upstream) requests: Vec<(Arc<HostQueue>, RequestId)>,
+    pub(crate) waiters: BTreeMap<Waiter, usize>,
+    pub(crate) requests: Vec<(Arc<HostQueue>, RequestId)>,
 }
 
 #[derive(Default)]
@@ -242,7 +242,7 @@ impl Requester {
 
     /// # Errors
     /// Fails with `DestinationForbidden` if the access rules have refused the node's own work.
-    pub fn admission(&self) -> Result<&Admitted, Fault> {
+    pub(crate) fn admission(&self) -> Result<&Admitted, Fault> {
         self.admission.as_ref().map_err(|reason| Fault::forbidden(reason.as_str()))
     }
 
@@ -262,7 +262,7 @@ impl<A> Requester<A> {
         self.with_admission(Ok(admitted))
     }
 
-    pub(in crate::upstream) fn with_admission<B>(&self, admission: B) -> Requester<B> {
+    pub(crate) fn with_admission<B>(&self, admission: B) -> Requester<B> {
         Requester { interest: self.interest.clone(), work: self.work.clone(), admission }
     }
 
@@ -368,12 +368,12 @@ impl<A> Requester<A> {
     }
 
     /// Returns whether several clients wait for this requester's own requests.
-    pub(in crate::upstream) fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         self.work.links.lock().waiters.len() > 1
     }
 
     /// Returns whether the client has pipelined its request and is still receiving earlier responses.
-    pub(in crate::upstream) fn is_early(&self) -> bool {
+    pub(crate) fn is_early(&self) -> bool {
         self.interest.lock().waiter.is_some_and(|waiter| waiter.is_early)
     }
 
@@ -559,22 +559,22 @@ impl<A> Requester<A> {
     }
 
     /// Counts a request as unanswered until the result is dropped.
-    pub(crate) fn count_unanswered(&self) -> CountedRequest<'_> {
+    pub fn count_unanswered(&self) -> CountedRequest<'_> {
         CountedRequest::new(&self.work, |progress| &mut progress.unanswered)
     }
 
     /// Counts an unanswered request as waiting in a pipeline until the result is dropped.
-    pub(in crate::upstream) fn count_pipelined(&self) -> CountedRequest<'_> {
+    pub(crate) fn count_pipelined(&self) -> CountedRequest<'_> {
         CountedRequest::new(&self.work, |progress| &mut progress.pipelined)
     }
 
     /// Counts the response to an unanswered request as being buffered until the result is dropped.
-    pub(in crate::upstream) fn count_buffered(&self) -> CountedRequest<'_> {
+    pub(crate) fn count_buffered(&self) -> CountedRequest<'_> {
         CountedRequest::new(&self.work, |progress| &mut progress.buffered)
     }
 
     /// Counts an unanswered request as queued until the result is dropped.
-    pub(in crate::upstream) fn count_queued(&self) -> CountedRequest<'_> {
+    pub(crate) fn count_queued(&self) -> CountedRequest<'_> {
         CountedRequest::new(&self.work, |progress| &mut progress.queued)
     }
 }
@@ -596,7 +596,7 @@ impl Drop for ClientPresence {
 }
 
 /// Adds one to a count of an [`UpstreamWork`] for as long as this value exists.
-pub(crate) struct CountedRequest<'a> {
+pub struct CountedRequest<'a> {
     work: &'a UpstreamWork,
     count: fn(&mut WorkProgress) -> &mut usize,
 }

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue, Method};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::files::{Durability, FileMode, replace_file};
+use imirror_base::os::tasks;
+use imirror_content::rules::access::Admitted;
+use imirror_content::{KeyHash, Url};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::content::{KeyHash, Url};
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::files::{Durability, FileMode, replace_file};
-use crate::os::tasks;
-use crate::rules::access::Admitted;
-use crate::upstream::{HostHealth, Request, Requester, Timeouts, UpstreamClient};
+use crate::{HostHealth, Request, Requester, Timeouts, UpstreamClient};
 
 /// The length of a week in seconds.
 const WEEK_SECONDS: u64 = 7 * 24 * 3600;

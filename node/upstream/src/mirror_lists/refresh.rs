@@ -14,22 +14,22 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::clock::{Clock, Timestamp};
+use imirror_base::os::data_dirs::DirectoryKind;
+use imirror_base::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
+use imirror_base::os::tasks;
+use imirror_cluster::queries::PeerQuery;
+use imirror_cluster::site::Site;
+use imirror_content::repository::metalink::{self, MirrorList};
+use imirror_content::repository::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
+use imirror_content::rules::access::{AccessRequest, Route};
+use imirror_content::{Digest, Url};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::cluster::queries::PeerQuery;
-use crate::cluster::site::Site;
-use crate::content::{Digest, Url};
-use crate::fault::{Cause, Fault};
-use crate::os::clock::{Clock, Timestamp};
-use crate::os::data_dirs::DirectoryKind;
-use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
-use crate::os::tasks;
-use crate::repository::metalink::{self, MirrorList};
-use crate::repository::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
-use crate::rules::access::{AccessRequest, Route};
-use crate::upstream::{HostHealth, Request, Routes, UnadmittedRequester, UpstreamClient};
+use crate::{HostHealth, Request, Routes, UnadmittedRequester, UpstreamClient};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
 const MIRROR_LIST_BYTES_MAX: usize = 1024 * 1024;
@@ -63,7 +63,7 @@ const REPOMD_LINE_PREFIX: &str = "#root ";
 
 /// The response to [`PeerQuery::MirrorList`].
 #[derive(Serialize, Deserialize)]
-pub(crate) struct MirrorListCopy {
+pub struct MirrorListCopy {
     /// The list in the format of a saved file.
     text: String,
     /// The nodes' clocks may differ, so this is no timestamp.
@@ -226,7 +226,7 @@ impl MirrorListRefresher {
     }
 
     /// Returns this node's copy of the mirror list at `url`, without contacting upstream.
-    pub(crate) fn copy_for_peer(&self, url: &str) -> Option<MirrorListCopy> {
+    pub fn copy_for_peer(&self, url: &str) -> Option<MirrorListCopy> {
         let url = Url::parse(url).ok()?;
         let repos = self.repos.repositories_with_mirror_lists();
         let (list, downloaded_at) = repos.iter().find(|it| it.mirror_list_url() == Some(&url))?.dated_mirror_list();

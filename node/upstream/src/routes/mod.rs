@@ -8,7 +8,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use http::HeaderMap;
+use imirror_base::config::no_proxy::bypasses_parent;
+use imirror_base::config::{self, ClientNetwork, ParentProxy, ThroughPeers};
+use imirror_base::fault::Fault;
+use imirror_base::os::net;
+use imirror_cluster::site::Site;
+use imirror_content::Url;
+use imirror_content::rules::access::{
+    AccessRequest, AccessRules, Admitted, Content, InternalReach, MissingRestriction, Route, Step,
+};
 use imirror_protocol::NodeId;
+use imirror_telemetry::status::Health;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,16 +28,6 @@ use super::connections::parent;
 use super::connections::resolve::HostResolver;
 use super::limits::requester::{Requester, UnadmittedRequester};
 use super::refusals::RecentRefusals;
-use crate::cluster::site::Site;
-use crate::config::no_proxy::bypasses_parent;
-use crate::config::{self, ClientNetwork, ParentProxy, ThroughPeers};
-use crate::content::Url;
-use crate::fault::Fault;
-use crate::os::net;
-use crate::rules::access::{
-    AccessRequest, AccessRules, Admitted, Content, InternalReach, MissingRestriction, Route, Step,
-};
-use crate::telemetry::status::Health;
 use withholding::RecentVerdicts;
 
 /// The start of the name under which a parent proxy is recorded as up or down.

@@ -15,21 +15,21 @@ use http::header::{
     ACCEPT_ENCODING, CONTENT_ENCODING, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
+use imirror_base::fault::Fault;
 use imirror_common::hashing::digest_of;
+use imirror_content::family::{
+    RECOGNITION_BYTES_MAX, RegistryPath, has_repository_format, is_python_project_page, needs_recognition,
+};
+use imirror_content::rules::access::{AccessRequest, Admitted, Content, InternalReach, Step};
+use imirror_content::rules::packages::has_html_content_type;
+use imirror_content::rules::resume::ContentRange;
+use imirror_content::{KeyHash, Url};
 use quick_cache::sync::Cache;
 use tokio::time::Instant;
 
 use super::Routes;
-use crate::content::{KeyHash, Url};
-use crate::family::{
-    RECOGNITION_BYTES_MAX, RegistryPath, has_repository_format, is_python_project_page, needs_recognition,
-};
-use crate::fault::Fault;
-use crate::rules::access::{AccessRequest, Admitted, Content, InternalReach, Step};
-use crate::rules::packages::has_html_content_type;
-use crate::rules::resume::ContentRange;
-use crate::upstream::connections::next_hop::NextHop;
-use crate::upstream::request::{OutgoingRequest, UpstreamResponse};
+use crate::connections::next_hop::NextHop;
+use crate::request::{OutgoingRequest, UpstreamResponse};
 
 const VERDICT_TTL: Duration = Duration::from_secs(60);
 const VERDICTS_MAX: usize = 1024;
@@ -69,7 +69,7 @@ impl RecentVerdicts {
 
 /// Replaces the body of a response to a GET request if only a repository file was permitted, and the body is something
 /// else. `repeat` sends the request with other headers, and is called only if `response` hides the start of its file.
-pub(in crate::upstream) async fn withhold_other_content<'a>(
+pub(crate) async fn withhold_other_content<'a>(
     routes: &Routes,
     request: &OutgoingRequest<'_>,
     response: &mut UpstreamResponse,

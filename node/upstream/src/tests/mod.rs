@@ -20,21 +20,22 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, IF_NONE_MATCH, LOCATION, USER_
 use http::{HeaderMap, Method, StatusCode};
 use http_body::Body;
 use http_body_util::{BodyExt, StreamBody};
+use imirror_base::config::{AllowedDestination, ParentProxy, Secret};
+use imirror_base::fault::{Cause, ErrorSource, Fault};
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::tasks;
+use imirror_content::Url;
+use imirror_content::family::ExpectedChecksum;
+use imirror_content::rules::access::{AccessRequest, Admitted, Content, Route};
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
+use super::fixtures::admitted;
 use super::request::origin_of;
 use super::*;
-use crate::config::{AllowedDestination, ParentProxy, Secret};
-use crate::content::Url;
-use crate::family::ExpectedChecksum;
-use crate::fault::{Cause, ErrorSource, Fault};
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
-use crate::rules::access::{AccessRequest, Admitted, Content, Route};
 
 /// One step of a server's script for a connection. The connection closes after the last step.
 #[derive(Clone)]
@@ -213,24 +214,6 @@ const TEST_TIMEOUTS: Timeouts =
 
 fn tunnel_to(host: &str, port: u16) -> Admitted {
     AccessRules::for_tests().admit(AccessRequest::for_server(None, Route::Node, host, port, Content::Other)).unwrap()
-}
-
-fn admitted() -> Admitted {
-    let facts = AccessRequest::for_server(None, Route::Node, "example.org", 80, Content::Repository);
-    AccessRules::for_tests().admit(facts).unwrap()
-}
-
-impl Requester {
-    pub(crate) fn for_tests() -> Self {
-        Self::for_all_clients(&admitted())
-    }
-}
-
-impl Request {
-    pub(crate) fn for_tests(method: Method, url: Url, headers: HeaderMap) -> Self {
-        let admitted = AccessRules::for_tests().admit(AccessRequest::for_node(&url, &url)).unwrap();
-        Self::new(method, url, headers, Requester::for_all_clients(&admitted))
-    }
 }
 
 fn get_request(url: Url) -> Request {

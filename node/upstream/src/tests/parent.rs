@@ -1,8 +1,9 @@
 //! Tests of requests through a parent proxy.
 
+use imirror_content::repository::ResolvedUrl;
+use imirror_content::rules::stale_metadata::UplinkState;
+
 use super::*;
-use crate::repository::ResolvedUrl;
-use crate::rules::stale_metadata::UplinkState;
 
 #[tokio::test]
 async fn plain_http_goes_through_the_parent_in_absolute_form_on_one_connection() {

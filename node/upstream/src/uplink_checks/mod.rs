@@ -12,6 +12,14 @@ use futures_util::future::{BoxFuture, FutureExt, Shared, select_ok};
 use futures_util::stream::FuturesUnordered;
 use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, Method};
+use imirror_base::config;
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::{net, routing, tasks};
+use imirror_content::Url;
+use imirror_content::repository::ResolvedUrl;
+use imirror_content::rules::access::{AccessRequest, Admitted, Route, is_private_address};
+use imirror_content::rules::stale_metadata::UplinkState;
+use imirror_telemetry::status::{MirrorWeakness, ParentProxyCheck, UplinkCheck};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -26,14 +34,6 @@ use super::limits::requester::Requester;
 use super::request::Request;
 use super::routes::Routes;
 use super::transport::HttpTransport;
-use crate::config;
-use crate::content::Url;
-use crate::fault::{Cause, Fault};
-use crate::os::{net, routing, tasks};
-use crate::repository::ResolvedUrl;
-use crate::rules::access::{AccessRequest, Admitted, Route, is_private_address};
-use crate::rules::stale_metadata::UplinkState;
-use crate::telemetry::status::{MirrorWeakness, ParentProxyCheck, UplinkCheck};
 
 /// How long `is_reachable` waits for an upstream host to respond. The time is short because the script with which apt
 /// clients choose a node waits only one second for each node.

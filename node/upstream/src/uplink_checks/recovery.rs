@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::RANGE;
+use imirror_base::os::{entropy, tasks};
+use imirror_content::rules::access::Referral;
+use imirror_content::rules::quirks;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::os::{entropy, tasks};
-use crate::rules::access::Referral;
-use crate::rules::quirks;
-use crate::upstream::client::UpstreamClient;
-use crate::upstream::host_health::{DownHost, HostHealth};
-use crate::upstream::limits::requester::Requester;
-use crate::upstream::request::{Request, Sender};
+use crate::client::UpstreamClient;
+use crate::host_health::{DownHost, HostHealth};
+use crate::limits::requester::Requester;
+use crate::request::{Request, Sender};
 
 /// The interval between probes of an unreachable host starts at `DOWN_HOST_PROBE_INTERVAL_MIN` and doubles up to
 /// `DOWN_HOST_PROBE_INTERVAL_MAX`.
@@ -23,7 +23,7 @@ const DOWN_HOST_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 static CONCURRENT_PROBE_PERMITS: Semaphore = Semaphore::const_new(64);
 
 /// Starts the probes of each host that `host_health` announces on `down_hosts`.
-pub(in crate::upstream) async fn probe_down_hosts(
+pub(crate) async fn probe_down_hosts(
     mut down_hosts: mpsc::UnboundedReceiver<DownHost>,
     host_health: Arc<HostHealth>,
     upstreams: Arc<UpstreamClient>,

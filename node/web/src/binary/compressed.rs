@@ -9,9 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use imirror_base::os::tasks;
 use tokio::sync::Mutex;
-
-use crate::os::tasks;
 
 /// The first client waits for the compression. The default level takes twice as long and saves only 7 % more.
 const COMPRESSION_LEVEL: Compression = Compression::new(2);

@@ -1,5 +1,6 @@
+use imirror_content::family::package_managers;
+
 use super::*;
-use crate::family::package_managers;
 
 fn example_key() -> SiteKey {
     format!("imk_{}", "A".repeat(43)).parse().unwrap()

@@ -3,16 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::display_name;
+use imirror_content::rules::outcome::Outcome;
+use imirror_telemetry::status::{DownloadProgress, LoggedRequest, Problem, RecentFailure, RecentRequest};
+use imirror_telemetry::text::shorten_for_display;
+
 use super::markup::{Markup, format_bytes, html, message_to_html, render_small_print};
 use super::table::Column::{Minor, MinorText, Number, Prose, Terminal, Text};
 use super::table::Severity::{Bad, Good, Warning};
 use super::table::{Cell, Table};
 use super::{ActivityFilter, OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
-use crate::family::display_name;
-use crate::os::clock::Timestamp;
-use crate::rules::outcome::Outcome;
-use crate::telemetry::status::{DownloadProgress, LoggedRequest, Problem, RecentFailure, RecentRequest};
-use crate::telemetry::text::shorten_for_display;
 
 /// Maximum number of recent requests on the activity page.
 const SHOWN_RECENT_REQUESTS_MAX: usize = 50;

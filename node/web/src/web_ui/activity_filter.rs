@@ -1,9 +1,10 @@
 //! Filters the downloads, requests and errors on the Activity page.
 
+use imirror_content::family::SearchPattern;
+use imirror_telemetry::history::ChartTimeSpan;
+
 use super::markup::{Markup, QueryString, html};
-use crate::family::SearchPattern;
-use crate::telemetry::history::ChartTimeSpan;
-use crate::web::queries::{form_parameter, percent_encode};
+use crate::queries::{form_parameter, percent_encode};
 
 const SEARCH_CHARS_MAX: usize = 200;
 
@@ -19,16 +20,16 @@ pub struct ActivityFilter {
 }
 
 impl ActivityFilter {
-    pub const NONE: Self = Self { search: String::new(), source: "" };
+    pub(crate) const NONE: Self = Self { search: String::new(), source: "" };
 
     /// Parses the page's query string. An invalid value counts as missing.
-    pub fn parse(query: &str) -> Self {
+    pub(crate) fn parse(query: &str) -> Self {
         let search = form_parameter(query, "search").unwrap_or_default().chars().take(SEARCH_CHARS_MAX).collect();
         let chosen = form_parameter(query, "source").unwrap_or_default();
         Self { search, source: SOURCES.into_iter().map(|(value, _)| value).find(|it| *it == chosen).unwrap_or("") }
     }
 
-    pub fn search(&self) -> Option<&str> {
+    pub(crate) fn search(&self) -> Option<&str> {
         Some(self.search.trim()).filter(|search| !search.is_empty())
     }
 

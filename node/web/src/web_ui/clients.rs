@@ -2,6 +2,12 @@
 //! which files.
 
 use clap::ValueEnum;
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::status::{
+    BYPASS_ADVICE, BYPASS_REASONS, ClientActivity, ClientError, ClientQuery, ClientSortOrder, ClientStatistics,
+    ClientWithLastNode, ClientsCommandOutput, RefusedClient, RequestsInMinute, Status,
+};
+use imirror_telemetry::text::{format_minutes_ago, quote_for_shell};
 
 use super::Heading::{Plain, Unseen};
 use super::markup::{
@@ -14,13 +20,7 @@ use super::table::Column::{Minor, MinorProse, MinorText, Number, Prose, Terminal
 use super::table::text::truncate;
 use super::table::{Cell, Severity, SortingOnNode, TABLE_ROWS_MAX, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot, render_page, render_section};
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::{
-    BYPASS_ADVICE, BYPASS_REASONS, ClientActivity, ClientError, ClientQuery, ClientSortOrder, ClientStatistics,
-    ClientWithLastNode, ClientsCommandOutput, RefusedClient, RequestsInMinute, Status,
-};
-use crate::telemetry::text::{format_minutes_ago, quote_for_shell};
-use crate::web::queries::client_query_string;
+use crate::queries::client_query_string;
 
 pub(super) const CLIENT_LIST_URL_PATH: &str = "/-/machines";
 
@@ -61,7 +61,7 @@ fn client_list_url(query: &ClientQuery, page: usize) -> Markup {
 }
 
 /// Renders `/-/machines` with one page of `found`, the result of `query`. Pages are numbered from 1.
-pub(in crate::web) fn clients_page(
+pub(crate) fn clients_page(
     status: &Status,
     query: &ClientQuery,
     page: usize,

@@ -1,5 +1,13 @@
 //! The searchable list of cached files, and the page that explains how one file was served.
 
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family::display_name;
+use imirror_content::repository::IMPORTED_PACKAGES_BASE;
+use imirror_telemetry::status::{
+    CachedFile, FileListQuery, FileListing, FileSortOrder, FileStateAndHistory, Status, WhyCommandResult,
+};
+use imirror_telemetry::text::format_rough_duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::markup::{
@@ -8,21 +16,13 @@ use super::markup::{
 use super::render_page;
 use super::table::Column::{Minor, Number, Terminal, Text};
 use super::table::{Cell, SortingOnNode, Table};
-use crate::family::display_name;
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::repository::IMPORTED_PACKAGES_BASE;
-use crate::telemetry::status::{
-    CachedFile, FileListQuery, FileListing, FileSortOrder, FileStateAndHistory, Status, WhyCommandResult,
-};
-use crate::telemetry::text::format_rough_duration;
-use crate::web::queries::file_list_query_string;
+use crate::queries::file_list_query_string;
 
 const FILE_LIST_URL_PATH: &str = "/-/files";
 
 /// Renders the list of cached files at `/-/files`. The page shows only the first files of the result, so sorting must
 /// happen on the node and not in the browser.
-pub(in crate::web) fn files_page(
+pub(crate) fn files_page(
     status: &Status,
     query: &FileListQuery,
     listing: &Result<FileListing, Fault>,
@@ -116,7 +116,7 @@ fn why_page_url(name: &str) -> Markup {
 }
 
 /// Renders `/-/why`, which explains how the files that match `name` were served.
-pub(in crate::web) fn render_why_page(
+pub(crate) fn render_why_page(
     status: &Status,
     name: &str,
     is_verbose: bool,

@@ -3,7 +3,7 @@
 use std::fmt::{self, Display, Write};
 use std::ops::{Add, AddAssign};
 
-use crate::telemetry::text::replace_control_character;
+use imirror_telemetry::text::replace_control_character;
 
 /// Maximum number of characters that the web UI shows of an untrusted string, such as a URL or a host name. Longer text
 /// is truncated.
@@ -20,13 +20,13 @@ pub(super) struct Markup(String);
 /// escaping: `format_args!` refuses to capture if its template comes from `concat!`.
 macro_rules! html {
     ($template:literal $(, $name:ident = $value:expr)+ $(,)?) => {
-        $crate::web::web_ui::markup::Markup::from_escaped_template(format_args!(
-            concat!($template) $(, $name = $crate::web::web_ui::markup::Escaped(&$value))+
+        $crate::web_ui::markup::Markup::from_escaped_template(format_args!(
+            concat!($template) $(, $name = $crate::web_ui::markup::Escaped(&$value))+
         ))
     };
     ($template:literal $(, $value:expr)* $(,)?) => {
-        $crate::web::web_ui::markup::Markup::from_escaped_template(format_args!(
-            concat!($template) $(, $crate::web::web_ui::markup::Escaped(&$value))*
+        $crate::web_ui::markup::Markup::from_escaped_template(format_args!(
+            concat!($template) $(, $crate::web_ui::markup::Escaped(&$value))*
         ))
     };
 }

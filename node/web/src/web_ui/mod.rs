@@ -21,24 +21,23 @@ mod traffic;
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-
-use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
-use crate::telemetry::status::{DeclaredOutage, Health, LoggedRequest, Status};
-use crate::telemetry::text::format_rough_duration;
 pub use activity::{download_table, problem_and_error_table};
-pub use activity_filter::ActivityFilter;
+pub(crate) use activity_filter::ActivityFilter;
 pub(super) use clients::clients_page;
 pub use clients::{
     client_error_table, client_request_table, client_table, refused_and_served_client_table, refused_client_table,
 };
 pub use files::file_table;
 pub(super) use files::{files_page, render_why_page};
+use imirror_base::fault::Fault;
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
+use imirror_telemetry::status::{DeclaredOutage, Health, LoggedRequest, Status};
+use imirror_telemetry::text::format_rough_duration;
 use markup::{Markup, html, render_copyable_command, render_small_print};
 pub use nodes::node_table;
 pub use repositories::{describe_upstreams, popular_package_table, repository_table};
+use serde::Serialize;
 pub(super) use setup::setup_page;
 pub use slowness::{slow_client_table, slow_download_table};
 
@@ -317,7 +316,7 @@ struct LiveUpdateEvent<'a> {
 }
 
 /// Renders the current contents of the Overview page as the JSON of a server-sent event.
-pub fn render_live_update_json(snapshot: &SiteSnapshot<'_>, recent: &TrafficRateSeries) -> String {
+pub(crate) fn render_live_update_json(snapshot: &SiteSnapshot<'_>, recent: &TrafficRateSeries) -> String {
     let sections = OVERVIEW_PAGE.sections.iter().map(|section| (section.id, section.body(snapshot))).collect();
     let up = format_rough_duration(snapshot.now.since(snapshot.status.node.started));
     let offline = render_offline_banner(snapshot.status);

@@ -5,15 +5,16 @@ pub(super) mod diagram;
 
 use std::collections::BTreeMap;
 
+use imirror_telemetry::history::TrafficTotals;
+use imirror_telemetry::status::{
+    CacheUsage, DownNode, DownloadProgress, NodeDownReason, NodeVersionAndNetwork, SiteMemberStatus,
+};
+use imirror_telemetry::text::format_link_speed;
+
 use super::SiteSnapshot;
 use super::markup::{Markup, format_bytes, html, render_small_print};
 use super::table::Column::{Minor, MinorText, Number, Prose, Terminal, Text};
 use super::table::{Cell, Severity, Table};
-use crate::telemetry::history::TrafficTotals;
-use crate::telemetry::status::{
-    CacheUsage, DownNode, DownloadProgress, NodeDownReason, NodeVersionAndNetwork, SiteMemberStatus,
-};
-use crate::telemetry::text::format_link_speed;
 
 /// A node that is up or down, with the data that the web UI shows about it.
 struct DisplayedNode<'a> {

@@ -1,6 +1,9 @@
 //! Renders the sections that appear only on the Overview page: the health of the site, the instructions for setting up
 //! the first client, and the summary statistics.
 
+use imirror_telemetry::STATUS_CLIENTS_MAX;
+use imirror_telemetry::status::{Problem, ProblemKind};
+
 use super::SiteSnapshot;
 use super::clients::link_to_client;
 use super::markup::{
@@ -8,8 +11,6 @@ use super::markup::{
     message_to_html_sentence, render_copyable_command,
 };
 use super::setup::{SHOW_SITE_COMMAND, loopback_address_warning};
-use crate::telemetry::STATUS_CLIENTS_MAX;
-use crate::telemetry::status::{Problem, ProblemKind};
 
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
 const LISTED_PROBLEMS_MAX: usize = 6;

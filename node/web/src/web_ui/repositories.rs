@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use imirror_content::Url;
+use imirror_content::family::display_name;
+use imirror_telemetry::status::{PopularPackage, PrefetcherStatus, RepositoryState, RepositoryStatus};
+use imirror_telemetry::text::format_rough_duration;
+
 use super::SiteSnapshot;
 use super::files::link_to_why_page;
 use super::markup::{Markup, format_bytes, format_count_with_noun, format_number, html, render_small_print};
 use super::table::Column::{Minor, MinorProse, Number, Text};
 use super::table::{Cell, Severity, Table};
-use crate::content::Url;
-use crate::family::display_name;
-use crate::telemetry::status::{PopularPackage, PrefetcherStatus, RepositoryState, RepositoryStatus};
-use crate::telemetry::text::format_rough_duration;
 
 /// The web UI lists the packages that a node should prefetch but cannot find in any known repository. This is the
 /// maximum length of each node's list.

@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::history::TrafficTotals;
+
 use super::SiteSnapshot;
 use super::markup::{Markup, html, render_small_print};
 use super::table::Column::{Minor, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::TrafficTotals;
 
 /// The number of days in the savings chart. The traffic history covers 31 days, but its oldest day is incomplete.
 const CHART_DAY_COUNT: usize = 30;
@@ -139,12 +140,12 @@ pub(super) fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestam
 mod tests {
     use std::collections::BTreeMap;
 
+    use imirror_base::os::clock::TIME_ZONE_OF_TEST;
+    use imirror_telemetry::history::{TrafficHistory, start_of_local_hour};
+    use imirror_telemetry::status::{DailyAndAllTimeTraffic, Health, Status};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::os::clock::TIME_ZONE_OF_TEST;
-    use crate::telemetry::history::{TrafficHistory, start_of_local_hour};
-    use crate::telemetry::status::{DailyAndAllTimeTraffic, Health, Status};
 
     /// Three of these zones begin daylight saving time during the generated traffic.
     const ZONES: [&str; 6] = [

@@ -1,12 +1,13 @@
 //! Renders the Overview page's headline figure, and the chart of the traffic saved. The chart begins with the site's
 //! first traffic, so its bars stand for seconds at first, and for days in the end.
 
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::history::TrafficTotals;
+
 use super::SiteSnapshot;
 use super::chart::BarChart;
 use super::markup::{Markup, format_bytes, format_percent, html};
 use super::savings::daily_traffic_totals;
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::TrafficTotals;
 
 /// A chart with fewer bars would be filled by a single download.
 const BARS_MIN: usize = 6;

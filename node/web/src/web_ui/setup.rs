@@ -2,18 +2,19 @@
 
 use std::net::SocketAddr;
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::family;
+use imirror_telemetry::status::Status;
+
 use super::markup::{Markup, html, render_copyable_command, render_small_print};
 use super::render_page;
-use crate::family;
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::Status;
-use crate::web::setup;
+use crate::setup;
 
 pub(super) const SHOW_SITE_COMMAND: &str = "sudo imirror site show";
 
 /// Renders the page with the client setup instructions, `/-/clients`. `requested_address` is the `HOST:PORT` by which
 /// the user reached this node.
-pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: Timestamp) -> String {
+pub(crate) fn setup_page(status: &Status, requested_address: &str, now: Timestamp) -> String {
     let address = address_for_clients(status, requested_address);
     let section = |id: &str, title: &str, body: Markup| {
         html!("<section aria-labelledby={0}><h2 id={0}>{1}</h2>{2}</section>\n", id, title, body)

@@ -1,12 +1,13 @@
 //! Renders the slow downloads of clients, and the rates of the upstream hosts.
 
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::status::{SlowClient, SlowDownload, UpstreamRate};
+
 use super::clients::{link_to_client, minutes_ago_cell};
 use super::markup::{Markup, format_bytes};
 use super::table::Column::{Minor, MinorText, Number, Prose, Terminal, Text};
 use super::table::{Cell, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
-use crate::os::clock::Timestamp;
-use crate::telemetry::status::{SlowClient, SlowDownload, UpstreamRate};
 
 pub(super) fn render_slow_clients_of_site(snapshot: &SiteSnapshot<'_>) -> Markup {
     let clients = snapshot.status.slow_clients_among(&snapshot.status.site_clients());

@@ -5,9 +5,10 @@ pub mod text;
 
 use std::time::Duration;
 
+use imirror_content::family::display_name;
+use imirror_telemetry::text::{format_rough_duration, shorten_for_display};
+
 use super::markup::{Markup, format_bytes, format_number, format_percent, html};
-use crate::family::display_name;
-use crate::telemetry::text::{format_rough_duration, shorten_for_display};
 
 /// Maximum number of rows in a full-size table of the web UI. For further rows, the table shows only their number.
 pub(super) const TABLE_ROWS_MAX: usize = 1000;

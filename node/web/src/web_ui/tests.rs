@@ -1,14 +1,15 @@
-use super::*;
-use crate::fault::Fault;
-use crate::rules::outcome::Outcome;
-use crate::telemetry::history::{ChartTimeSpan, TrafficHistory};
-use crate::telemetry::status::{
+use imirror_base::fault::Fault;
+use imirror_content::rules::outcome::Outcome;
+use imirror_telemetry::history::{ChartTimeSpan, TrafficHistory};
+use imirror_telemetry::status::{
     CachedFile, ClientActivity, ClientError, ClientNote, ClientQuery, ClientStatistics, ClientsCommandOutput, DownNode,
     FileListQuery, FileListing, FileStateAndHistory, LoggedRequest, NodeDownReason, NodeOfOtherSite,
     NodeVersionAndNetwork, PeerStatusReport, PopularPackage, RecentFailure, RecentRequest, RefusedClient,
     RepositoryStatus, SiteMemberStatus, SlowClient, SlowDownload, UpstreamRate, UpstreamServerTraffic, UrlLogEvent,
     UrlLookupResult, WaitCause, WhyCommandResult,
 };
+
+use super::*;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
@@ -100,7 +101,7 @@ fn chart_reaches_back_to_the_first_traffic() {
 #[test]
 fn degraded_node_and_bypassing_client_are_marked_in_their_rows() {
     let mut status = Status::example();
-    let repositories = crate::telemetry::status::RepositoryReport::parse("cached=0&proxy=1", NOW).ok();
+    let repositories = imirror_telemetry::status::RepositoryReport::parse("cached=0&proxy=1", NOW).ok();
     status.clients.push(ClientStatistics { name: "192.0.2.7".into(), repositories, ..ClientStatistics::default() });
     let health = Health { degraded: vec!["disk full".into()], ..Health::default() };
     assert_contains(&render_live_page("/-/site", &status, &health), &["faulty\">degraded<", "<circle class=faulty"]);

@@ -1,10 +1,11 @@
 //! Renders the Activity page's chart of the site's transfer rates.
 
+use imirror_base::os::clock::Timestamp;
+use imirror_telemetry::history::{ChartTimeSpan, TrafficRateSeries};
+
 use super::ActivityFilter;
 use super::chart::BarChart;
 use super::markup::{Markup, html};
-use crate::os::clock::Timestamp;
-use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries};
 
 const SPAN_LINKS: [(ChartTimeSpan, &str); 3] =
     [(ChartTimeSpan::Hour, "Hour"), (ChartTimeSpan::Days, "Two days"), (ChartTimeSpan::Month, "Month")];

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use imirror_tests::binary::{build_outputs, linked_packages};
 use imirror_tests::http::Connection;
 use imirror_tests::machine::Machine;
 use imirror_tests::node::imirror_binary;
@@ -82,10 +83,8 @@ fn base_images() -> [String; 2] {
 /// Returns the source files of the binary, according to the compiler's dependency files.
 fn source_files_of_binary() -> Vec<PathBuf> {
     let binary = imirror_binary();
-    let packages = ["imirror", "imirror-client", "imirror-commit", "imirror-common", "imirror-protocol"];
-    let outputs = packages
-        .into_iter()
-        .flat_map(|package| imirror_tests::binary::build_outputs(binary.parent().unwrap(), package));
+    let profile = binary.parent().unwrap();
+    let outputs = linked_packages(profile).flat_map(|package| build_outputs(profile, &package));
     let dependency_files = outputs.filter(|path| path.extension().is_some_and(|extension| extension == "d"));
     let dependencies: String = dependency_files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
     // Dependency files from earlier builds can list files that no longer exist.

@@ -7,11 +7,11 @@ use std::io::{self, BufRead, Read};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use crate::content::{Algorithm, Digest};
 use crate::family::package::{
     INDEX_VALUE_BYTES_MAX, Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_safe_path,
 };
 use crate::family::tar;
+use crate::{Algorithm, Digest};
 
 /// Maximum length of a line in `APKINDEX`, in bytes. Lines can be long, because some packages provide thousands of
 /// commands.

@@ -5,9 +5,9 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::content::{Algorithm, Digest};
 use crate::family::package::{Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_safe_path};
 use crate::family::tar;
+use crate::{Algorithm, Digest};
 
 /// Maximum size of one package's `desc` file, in bytes.
 const DESC_FILE_BYTES_MAX: u64 = 1024 * 1024;

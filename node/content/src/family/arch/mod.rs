@@ -9,7 +9,7 @@ use super::images::is_architecture_name;
 use super::naming::{begins_with_digit, is_version, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
-use crate::content::Url;
+use crate::Url;
 
 #[derive(Debug)]
 pub(super) struct ArchRules;

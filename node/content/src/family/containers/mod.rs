@@ -43,7 +43,7 @@ impl FamilyRules for ContainersRules {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::Url;
+    use crate::Url;
     use crate::family::{Family, classify_url};
 
     #[test]

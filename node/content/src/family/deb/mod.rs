@@ -12,7 +12,7 @@ use super::images::is_architecture_name;
 use super::naming::is_version;
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
-use crate::content::{Algorithm, Digest};
+use crate::{Algorithm, Digest};
 
 #[derive(Debug)]
 pub(super) struct DebRules;

@@ -2,10 +2,10 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::content::{Algorithm, Digest};
 use crate::family::package::{
     INDEX_VALUE_BYTES_MAX, Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_safe_path,
 };
+use crate::{Algorithm, Digest};
 
 /// Maximum size of a field in a deb822 file such as `Packages`, including its continuation lines, in bytes.
 const DEB822_FIELD_BYTES_MAX: usize = 4 * 1024 * 1024;

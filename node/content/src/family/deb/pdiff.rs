@@ -9,8 +9,8 @@ use std::io::{self, BufRead, Read};
 use bytes::{Buf, Bytes};
 
 use super::packages::for_each_paragraph;
-use crate::content::{Algorithm, Digest, Url};
 use crate::family::package::{ExpectedChecksum, invalid_data_error};
+use crate::{Algorithm, Digest, Url};
 
 /// Maximum number of commands in one patch. Debian's largest index has about a million and a half lines.
 const EDITS_PER_PATCH_MAX: usize = 500_000;

@@ -3,9 +3,9 @@
 use std::io;
 
 use super::packages::for_each_paragraph;
-use crate::content::{Algorithm, Digest};
 use crate::family::listing::{MetadataListing, strip_inline_signature};
 use crate::family::package::{ExpectedChecksum, invalid_data_error, normalise_path, normalise_safe_path};
+use crate::{Algorithm, Digest};
 
 pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
     const DIGEST_FIELDS: [(&str, Algorithm); 4] = [

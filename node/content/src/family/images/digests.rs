@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::content::{Digest, Url};
 use crate::family::package::{invalid_data_error, normalise_safe_path, parse_digest_algorithm};
 use crate::family::{ExpectedChecksum, classify_url};
+use crate::{Digest, Url};
 
 /// Expected checksums, keyed by path relative to the directory of the checksum file.
 type FileDigests = BTreeMap<String, ExpectedChecksum>;

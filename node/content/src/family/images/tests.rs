@@ -1,4 +1,4 @@
-use crate::content::Url;
+use crate::Url;
 use crate::family::{ContentClass, Family, checksum_file_url, classify_url, is_checksum_file};
 use Family::*;
 

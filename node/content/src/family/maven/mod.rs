@@ -5,7 +5,7 @@ use super::classify::{PathClassification, is_installer_or_checksum_file, stem_be
 use super::naming::has_digit;
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
-use crate::content::Url;
+use crate::Url;
 
 #[derive(Debug)]
 pub(super) struct MavenRules;

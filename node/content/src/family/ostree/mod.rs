@@ -7,7 +7,7 @@ use imirror_common::layout::{is_delta_part_number, is_ostree_delta_part, ostree_
 use super::classify::PathClassification;
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
-use crate::content::Algorithm;
+use crate::Algorithm;
 
 #[derive(Debug)]
 pub(super) struct OstreeRules;
@@ -55,7 +55,7 @@ pub fn is_libostree(agent: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content::Url;
+    use crate::Url;
     use crate::family::{Family, classify_url};
 
     #[test]

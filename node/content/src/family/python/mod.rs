@@ -6,7 +6,7 @@ use imirror_common::layout::digest_in_pypi_path;
 use super::classify::{PathClassification, stem_before_suffix};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
-use crate::content::Url;
+use crate::Url;
 
 #[derive(Debug)]
 pub(super) struct PythonRules;

@@ -11,7 +11,7 @@ use super::images::is_architecture_name;
 use super::naming::{has_digit, is_version, strip_last_hyphenated_parts};
 use super::url_path::UrlPath;
 use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber, PackageManagerInfo};
-use crate::content::Digest;
+use crate::Digest;
 
 #[derive(Debug)]
 pub(super) struct RpmRules;

@@ -6,12 +6,12 @@ use std::io::{self, BufRead, Read};
 use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 
-use crate::content::{Algorithm, Digest};
 use crate::family::package::{
     Package, UnparsedRelations, check_value_length, invalid_data_error, normalise_package_path, parse_digest_algorithm,
 };
 use crate::family::xml;
 use crate::family::xml::resolve_entity;
+use crate::{Algorithm, Digest};
 
 /// Maximum nesting depth of XML elements.
 const XML_DEPTH_MAX: usize = 32;

@@ -5,7 +5,7 @@ use std::io;
 use quick_xml::Reader;
 use quick_xml::events::Event;
 
-use crate::content::Digest;
+use crate::Digest;
 use crate::family::listing::MetadataListing;
 use crate::family::package::{ExpectedChecksum, invalid_data_error, normalise_safe_path, parse_digest_algorithm};
 use crate::family::xml::attribute_value;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::state::{TopLevelMetadata, index_name_from_digest};
 use super::{ContentId, ListedFile, MetadataGenerations};
-use crate::content::{Digest, Url};
 use crate::family::{MetadataListing, index_identity};
+use crate::{Digest, Url};
 
 /// Two different versions of a file that top-level metadata lists.
 pub struct ChangedFile {

@@ -1,10 +1,11 @@
 //! Collects everything that the retained generations say about one URL, in one lookup.
 
+use imirror_base::os::clock::Timestamp;
+
 use super::state::{MetadataGeneration, TopLevelMetadata};
 use super::{ContentId, MetadataGenerations, agreed_checksum};
-use crate::content::Url;
+use crate::Url;
 use crate::family::{ContentClass, UrlClassification, by_hash_path};
-use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 use crate::rules::listed_versions::ListedVersions;
 

@@ -4,12 +4,12 @@
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
+use imirror_base::fault::Fault;
 use quick_cache::sync::Cache;
 
 use super::{ContentId, MetadataGenerations};
-use crate::content::{Digest, KeyHash, Url};
 use crate::family::{ExpectedChecksum, classify_url};
-use crate::fault::Fault;
+use crate::{Digest, KeyHash, Url};
 
 /// Maximum number of file digests remembered across all Python index pages.
 const REMEMBERED_DIGESTS_MAX: usize = 32 * 1024;

@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
 use tokio::time::Instant;
 
 use super::paths::directory_prefixes;
 use super::state::{MetadataGeneration, index_name_from_digest};
 use super::storage::MetadataDir;
 use super::{ContentId, ListedFile, MetadataGenerations, PendingReplacement};
-use crate::content::{Digest, Url};
 use crate::family::{ContentClass, Family, classify_url, index_identity};
-use crate::os::clock::Timestamp;
 use crate::repository::catalogue::PackageCatalogue;
 use crate::repository::root;
 use crate::repository::signature::MetadataSignature;
+use crate::{Digest, Url};
 
 /// How long a request for a package waits for the package index that is being parsed and may list the package's
 /// checksum. After this time, the request continues without that checksum.

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use crate::content::Url;
+use crate::Url;
 use crate::family::package::PARENT_DIR;
 
 /// Returns every prefix of `url` that ends with a slash, from the longest down to the host's root directory.

@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 
+use imirror_base::os::clock::Timestamp;
+
 use super::MetadataGenerations;
 use super::state::{MetadataGeneration, TopLevelMetadata, index_name_from_digest};
-use crate::content::{Digest, Url};
 use crate::family::{ContentClass, classify_url, index_identity, package_name_with_arch};
-use crate::os::clock::Timestamp;
 use crate::repository::{ExpectedChecksum, IMPORTED_PACKAGES_BASE};
+use crate::{Digest, Url};
 
 /// What the retained metadata shows about a cached file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,16 +7,17 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use imirror_base::os::clock::Timestamp;
+
 use super::paths::{directory_prefixes, join_base_url_and_path, percent_decode};
 use super::storage::{RetainedVersionsRecord, catalogue_file_name, saved_metadata_file_name};
 use super::{ContentId, agreed_checksum};
-use crate::content::{Digest, Url};
 use crate::family::package::PARENT_DIR;
 use crate::family::{Family, MetadataListing, Package};
-use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 use crate::repository::catalogue::PackageCatalogue;
 use crate::repository::root::{TopLevelMetadataLocation, locate_top_level_metadata};
+use crate::{Digest, Url};
 
 /// Maximum number of repositories whose parsed metadata the node keeps, counted by top-level metadata files such as
 /// `InRelease`. Each parsed package index keeps a file open, and most systems allow a few tens of thousands of open

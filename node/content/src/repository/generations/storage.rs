@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use imirror_base::os::clock::Timestamp;
+use imirror_base::os::data_dirs::DirectoryKind;
+use imirror_base::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
+use imirror_base::os::tasks;
 use serde::{Deserialize, Serialize};
 
 use super::ContentId;
-use crate::os::clock::Timestamp;
-use crate::os::data_dirs::DirectoryKind;
-use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
-use crate::os::tasks;
 use crate::repository::catalogue::PackageCatalogue;
 
 /// The on-disk record of one top-level metadata file, such as `InRelease`: its URL, when a client last requested it,

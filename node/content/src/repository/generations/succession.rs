@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use super::MetadataGenerations;
 use super::state::MetadataGeneration;
-use crate::content::Url;
+use crate::Url;
 
 /// While this value exists, the checksums of a generation do not count as current.
 pub struct PendingReplacement {
@@ -35,7 +35,7 @@ impl MetadataGenerations {
         Some(PendingReplacement { _shared_with_generation: shared })
     }
 
-    /// Returns whether the current version of the top-level metadata at `url` has a [`PendingReplacement`].
+    /// Returns whether the current version of the top-level metadata at `url` has a `PendingReplacement`.
     pub fn is_being_replaced(&self, url: &Url) -> bool {
         let state = self.read_state();
         let current = state.top_level_metadata(url).and_then(|top_level| top_level.generations.first());

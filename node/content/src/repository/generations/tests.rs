@@ -2,13 +2,14 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_base::os::clock::Timestamp;
+
 use super::parsing::INDEX_PARSE_WAIT_MAX;
 use super::*;
-use crate::content::{Algorithm, Digest};
 use crate::family::classify_url;
 use crate::family::fixtures::build_tar_archive;
-use crate::os::clock::Timestamp;
 use crate::rules::listed_versions::ListedVersions;
+use crate::{Algorithm, Digest};
 use futures_util::FutureExt;
 use sha2::Digest as _;
 

@@ -6,11 +6,12 @@ use std::env::consts::ARCH;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use imirror_base::os::clock::Timestamp;
+
 use super::state::{MetadataGeneration, TopLevelMetadata, index_name_from_digest};
 use super::{ContentId, ListedFile, MetadataGenerations};
-use crate::content::Url;
+use crate::Url;
 use crate::family::{MetadataFormat, index_identity, package_name_with_arch};
-use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 use crate::repository::catalogue::PackageCatalogue;
 use crate::repository::root::{self, TopLevelMetadataKind};

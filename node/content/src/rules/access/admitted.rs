@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use http::HeaderMap;
+use imirror_base::config::ClientNetwork;
 
 use super::{AccessRequest, AccessRules, Content, Referral, Route, Secret, Step};
-use crate::config::ClientNetwork;
-use crate::content::{Digest, Url};
 use crate::family::classify_url;
+use crate::{Digest, Url};
 
 /// The facts about a request that the access rules have permitted.
 #[derive(Debug, Clone)]

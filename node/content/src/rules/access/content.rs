@@ -6,7 +6,7 @@ use http::HeaderMap;
 use imirror_common::privacy::redact_secrets_in_urls;
 use serde::{Deserialize, Serialize};
 
-use crate::content::Url;
+use crate::Url;
 use crate::family::{Family, RegistryPath, classify_url, matches_wildcard_pattern};
 use crate::rules::carries_credentials;
 

@@ -2,20 +2,20 @@
 //! client may have no route to such an address, so the node fetches only repository files from it.
 //!
 //! Each request is judged by its own URL, because any client can run a server that redirects to an internal page.
-//! `upstream/routes/withholding.rs` then judges the content of the response.
+//! `upstream/src/routes/withholding.rs` then judges the content of the response.
 
 use std::net::IpAddr;
 
 use http::Method;
+use imirror_base::config::ClientNetwork;
 use percent_encoding::percent_decode_str;
 
 use super::{AccessRules, Admitted, Route, is_private_address, normalise};
-use crate::config::ClientNetwork;
-use crate::content::{Url, is_same_origin};
 use crate::family::{
     ContentClass, Family, RegistryPath, classify_url, is_python_project_page, matches_wildcard_pattern,
 };
 use crate::rules::build_files::may_leave_its_directory;
+use crate::{Url, is_same_origin};
 
 /// Patterns for the names of repository files that no family recognises, in lower case and separated by spaces. A name
 /// that also suits a backup or a private key must be an `AmbiguousFile` in `family/magic.rs`.

@@ -1,7 +1,7 @@
 //! Decides what a client may reach. [`AccessRules::decide`] is the only place that applies the administrator's
 //! restrictions, for every [`Route`], on the client's own node and on a node that forwards the request.
 //!
-//! `server/admission.rs` describes each request. The node's own work, such as prefetching, is judged by the host in the
+//! `server/src/admission.rs` describes each request. The node's own work, such as prefetching, is judged by the host in the
 //! cache key. `rules/access/internal.rs` also judges each upstream request, on a new or a reused connection.
 
 mod admitted;
@@ -13,14 +13,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::{HeaderMap, Method};
+use imirror_base::config::{AllowedDestination, ClientNetwork, Clients, Config, ThroughPeers, units};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{AllowedDestination, ClientNetwork, Clients, Config, ThroughPeers, units};
-use crate::content::Url;
+use crate::Url;
 
-pub use crate::config::is_private_address;
 pub use admitted::Admitted;
 pub use content::{Content, Secret};
+pub use imirror_base::config::is_private_address;
 pub use internal::{InternalReach, Referral};
 pub use sandbox::RequestedUrl;
 

@@ -4,7 +4,7 @@
 use http::header::CONTENT_SECURITY_POLICY;
 use http::{HeaderMap, HeaderValue};
 
-use crate::content::Url;
+use crate::Url;
 
 /// Without `allow-downloads`, a browser would refuse to save a package.
 const SANDBOX_POLICY: &str = "sandbox allow-downloads";

@@ -1,9 +1,9 @@
 //! Tests of single rules. The end-to-end module `access` crosses every route with every restriction.
 
 use http::header::AUTHORIZATION;
+use imirror_base::config::{CommandLineOverrides, ConfigError, ProcessEnvironment, load};
 
 use super::*;
-use crate::config::{CommandLineOverrides, ConfigError, ProcessEnvironment, load};
 
 fn rules(settings: &str) -> Result<AccessRules, ConfigError> {
     let root = tempfile::tempdir().unwrap();

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::os::clock::Timestamp;
+use imirror_base::os::clock::Timestamp;
 
 /// Downloading a file of up to this size takes no longer than revalidating it.
 pub const SMALL_FILE_BYTES_MAX: u64 = 12 * 1024;

@@ -3,7 +3,7 @@
 use http::HeaderMap;
 
 use super::*;
-use crate::content::Algorithm;
+use crate::Algorithm;
 use crate::family::{ExpectedChecksum, classify_url};
 use crate::rules::header_map;
 

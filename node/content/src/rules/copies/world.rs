@@ -3,7 +3,7 @@
 //! The mirror's metadata and its package change independently and without limit, which covers rebuilds, rollbacks,
 //! lagging and half-synced mirrors, damage and repair. The first node also sees the metadata, with or without its index.
 //! In every state, every kind of client sends a request to each node, with and without an outage. [`World::request`]
-//! follows the order of `proxy/copies/` and `fetch/`.
+//! follows the order of `proxy/src/copies/` and `fetch/`.
 //!
 //! The world has one package, the default settings and no requests for metadata. `tests.rs` covers the rest.
 
@@ -14,7 +14,7 @@ use http::HeaderMap;
 use http::header::{CACHE_CONTROL, LAST_MODIFIED};
 
 use super::*;
-use crate::content::Algorithm;
+use crate::Algorithm;
 use crate::family::{ExpectedChecksum, classify_url};
 
 const NOW: Timestamp = Timestamp(1_000_000);

@@ -1,6 +1,7 @@
+use imirror_base::os::clock::Timestamp;
+
 use super::super::header_map;
 use super::*;
-use crate::os::clock::Timestamp;
 
 const NOON_HTTP_DATE: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
 const ELEVEN_AM_HTTP_DATE: &str = "Mon, 02 Jan 2023 11:00:00 GMT";

@@ -5,14 +5,13 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{HashMap, HashSet};
 
+use imirror_base::os::clock::Timestamp;
+use imirror_content::KeyHash;
+use imirror_content::family::display_name;
+use imirror_store::EntrySummary;
+use imirror_telemetry::redaction::redact_secrets_in_urls;
+use imirror_telemetry::status::{CachedFile, FileListQuery, FileSortOrder};
 use serde::{Deserialize, Serialize};
-
-use crate::content::KeyHash;
-use crate::family::display_name;
-use crate::os::clock::Timestamp;
-use crate::store::EntrySummary;
-use crate::telemetry::redaction::redact_secrets_in_urls;
-use crate::telemetry::status::{CachedFile, FileListQuery, FileSortOrder};
 
 /// The maximum number of cache keys whose hits `imirror list` adds up for one file. A file has one key for its digest
 /// and one for its URL on each mirror.
@@ -215,8 +214,8 @@ fn first_files_in_sort_order(mut files: Vec<MatchedFile>, query: &FileListQuery)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::ContentClass;
-    use crate::store::ObjectId;
+    use imirror_content::family::ContentClass;
+    use imirror_store::ObjectId;
 
     /// Makes up two cache index entries for test file number `i`, one keyed by URL and one by digest, and passes both
     /// to `visit`. The file's size is `i` bytes.

@@ -4,18 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use imirror_content::Url;
+use imirror_content::family::{SearchPattern, classify_url, package_name_from_path};
+use imirror_content::repository::{KnownRepositories, MetadataGenerations, package_request_url};
+use imirror_content::rules::build_files::{Form, RecordedStatus, without_own_labels};
+use imirror_content::rules::outcome::Outcome;
+use imirror_proxy::spelling::{canonical_spelling, common_spellings};
+use imirror_store::{EntrySummary, Store};
+use imirror_telemetry::redaction::redact_secrets_in_urls;
+use imirror_telemetry::status::{Audience, LogEventKind, LoggedRequest, UrlLogEvent};
+use imirror_telemetry::{Telemetry, reasons};
+
 use super::FileRequestHistory;
-use crate::content::Url;
-use crate::family::{SearchPattern, classify_url, package_name_from_path};
-use crate::proxy::spelling::{canonical_spelling, common_spellings};
-use crate::repository::{KnownRepositories, MetadataGenerations, package_request_url};
-use crate::rules::build_files::{Form, RecordedStatus, without_own_labels};
-use crate::rules::outcome::Outcome;
 use crate::search::scan::Requester;
-use crate::store::{EntrySummary, Store};
-use crate::telemetry::redaction::redact_secrets_in_urls;
-use crate::telemetry::status::{Audience, LogEventKind, LoggedRequest, UrlLogEvent};
-use crate::telemetry::{Telemetry, reasons};
 
 /// The maximum number of matching URLs that `imirror why` takes from the cache, and separately from the package
 /// indexes.

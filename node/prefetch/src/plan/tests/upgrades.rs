@@ -2,9 +2,10 @@
 
 use std::fmt::Write;
 
+use imirror_content::family::fixtures::build_tar_archive;
+
 use super::*;
-use crate::family::fixtures::build_tar_archive;
-use crate::prefetch::baseline::PlannedMetadata;
+use crate::baseline::PlannedMetadata;
 
 const MAIN: &str = "http://example.org/debian/dists/s/InRelease";
 const SECURITY: &str = "http://example.org/security/dists/s-security/InRelease";

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
+use imirror_base::config::{self, units};
 use imirror_common::proxy_url::ProxyUrl;
+use imirror_content::Url;
 use toml::{Table, Value};
 
 use super::settings::Settings;
 use super::tunnel_pattern;
-use crate::config::{self, units};
-use crate::content::Url;
 
 /// The remapping rules that apt-cacher-ng is installed with. They are carried over only if they have been used or
 /// have been given backends.

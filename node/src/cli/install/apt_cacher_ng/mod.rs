@@ -14,11 +14,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use imirror_base::os::net;
+use imirror_telemetry::text::{quote_for_shell, replace_control_characters};
 
 use super::write_file_atomically;
 use crate::cli::UsageError;
-use crate::os::net;
-use crate::telemetry::text::{quote_for_shell, replace_control_characters};
 use conversion::Conversion;
 use settings::Settings;
 

@@ -1,8 +1,9 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use imirror_base::config::{self, CommandLineOverrides, ProcessEnvironment};
+
 use super::*;
-use crate::config::{self, CommandLineOverrides, ProcessEnvironment};
 
 #[test]
 fn proxy_and_used_or_own_rules_are_carried_over_without_printing_the_password() {

@@ -4,7 +4,7 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
-use crate::config::units;
+use imirror_base::config::units;
 
 /// Limits the length of a pattern, and thereby the depth of its groups, and also the number of its alternatives.
 const PATTERN_SIZE_MAX: usize = 2048;

@@ -6,16 +6,16 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::header::RETRY_AFTER;
 use http::{HeaderMap, StatusCode};
+use imirror_base::fault::Fault;
+use imirror_base::os::hedge::HedgedAttempts;
+use imirror_cluster::site::DeclinedDetour;
 use imirror_protocol::NodeId;
 use tokio::time::sleep;
 
-use crate::cluster::site::DeclinedDetour;
-use crate::fault::Fault;
-use crate::os::hedge::HedgedAttempts;
-use crate::upstream::blocked::{is_refusal_page, is_squid_error};
+use crate::blocked::{is_refusal_page, is_squid_error};
 
 /// A server adds this header to an error that no parent proxy can have sent.
-pub(in crate::upstream) const ERROR_FROM_HOST: &str = "imirror-error-from-host";
+pub(crate) const ERROR_FROM_HOST: &str = "imirror-error-from-host";
 
 /// The next server is tried too after this time without a connection, because neighbours share a firewall.
 const CONNECTION_HEAD_START: Duration = Duration::from_millis(500);
@@ -24,13 +24,13 @@ const CONNECTION_HEAD_START: Duration = Duration::from_millis(500);
 const RESPONSE_HEAD_START: Duration = Duration::from_millis(2500);
 
 #[derive(Debug)]
-pub(in crate::upstream) enum DetourFailure {
+pub(crate) enum DetourFailure {
     Declined(DeclinedDetour),
     Failed(Fault),
 }
 
 /// Returns whether a server or its proxy may have caused this response, so that another server may succeed.
-pub(in crate::upstream) fn is_route_failure(status: StatusCode, headers: &HeaderMap) -> bool {
+pub(crate) fn is_route_failure(status: StatusCode, headers: &HeaderMap) -> bool {
     // Another server's address must not be used to evade a host's own refusal.
     let is_from_host = headers.contains_key(ERROR_FROM_HOST) || headers.contains_key(RETRY_AFTER);
     let is_proxy_error = status.as_u16() >= 400 && is_squid_error(headers);

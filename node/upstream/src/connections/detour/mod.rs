@@ -8,8 +8,8 @@
 //! # A server without an uplink
 //!
 //! 1. If a connection to a mirror or the parent proxy fails or is late, this module asks another server for a stream
-//!    (`cluster/site/detour.rs`). This node's own attempt keeps running until that server has responded.
-//! 2. If that server can connect, `server/detour.rs` checks its rules, and forwards one request.
+//!    (`cluster/src/site/detour.rs`). This node's own attempt keeps running until that server has responded.
+//! 2. If that server can connect, `server/src/detour.rs` checks its rules, and forwards one request.
 //! 3. If that server declines or its route fails, `failover.rs` repeats the request through the next one.
 
 mod failover;
@@ -19,6 +19,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either};
+use imirror_base::fault::{Cause, Fault};
+use imirror_base::os::hedge::HedgedAttempts;
+use imirror_base::os::tasks;
+use imirror_cluster::site::{DeclinedDetour, DetourPurpose, DetourRequest, Site};
+use imirror_content::rules::access::{AccessRequest, Content, InternalReach};
 use imirror_protocol::NodeId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -29,19 +34,14 @@ use super::dial::{DOWN_HOST_CONNECT_TIMEOUT, SLOW_HOST_RESPONSE_TIME, is_no_conn
 use super::next_hop::NextHop;
 use super::pool::Connection;
 use super::stream::UpstreamStream;
-use crate::cluster::site::{DeclinedDetour, DetourPurpose, DetourRequest, Site};
-use crate::fault::{Cause, Fault};
-use crate::os::hedge::HedgedAttempts;
-use crate::os::tasks;
-use crate::rules::access::{AccessRequest, Content, InternalReach};
-use crate::upstream::limits::requester::Requester;
-use crate::upstream::routes::Routes;
-pub(in crate::upstream) use failover::{DetourFailure, ERROR_FROM_HOST, is_route_failure};
+use crate::limits::requester::Requester;
+use crate::routes::Routes;
+pub(crate) use failover::{DetourFailure, ERROR_FROM_HOST, is_route_failure};
 
 const OWN_ROUTE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Opens this node's detours through the other servers, and probes the routes that they replace.
-pub(in crate::upstream) struct Detours {
+pub(crate) struct Detours {
     routes: Arc<Routes>,
     connector: Arc<Connector>,
     exchanges: Arc<Slots>,
@@ -51,23 +51,23 @@ pub(in crate::upstream) struct Detours {
 
 /// A connection that another server may have to provide.
 #[derive(Clone, Copy)]
-pub(in crate::upstream) struct Detour<'a> {
-    pub(in crate::upstream) host: &'a str,
-    pub(in crate::upstream) port: u16,
-    pub(in crate::upstream) purpose: DetourPurpose,
-    pub(in crate::upstream) access: &'a AccessRequest,
-    pub(in crate::upstream) requester: &'a Requester,
-    pub(in crate::upstream) timeout: Duration,
+pub(crate) struct Detour<'a> {
+    pub(crate) host: &'a str,
+    pub(crate) port: u16,
+    pub(crate) purpose: DetourPurpose,
+    pub(crate) access: &'a AccessRequest,
+    pub(crate) requester: &'a Requester,
+    pub(crate) timeout: Duration,
 }
 
 impl Detours {
-    pub(in crate::upstream) fn new(routes: Arc<Routes>, connector: Arc<Connector>) -> Self {
+    pub(crate) fn new(routes: Arc<Routes>, connector: Arc<Connector>) -> Self {
         Self { routes, connector, exchanges: Arc::default(), tunnels: Arc::default() }
     }
 
     /// Returns the result of `own`. If that gets no connection or notifies `is_late`, and `detour` is permitted, returns
     /// the result of `use_detour` instead.
-    pub(in crate::upstream) async fn own_route_or_detour<'a, T: Send>(
+    pub(crate) async fn own_route_or_detour<'a, T: Send>(
         &self,
         detour: Option<Detour<'_>>,
         is_late: &Notify,

@@ -30,12 +30,12 @@ pub enum ClientId {
 
 impl ClientId {
     /// Returns whether this is another program or node, which would send a request of its own without this node.
-    pub(crate) fn is_real(self) -> bool {
+    pub fn is_real(self) -> bool {
         !matches!(self, Self::Node | Self::SecondAttempts)
     }
 
     /// Returns the address of a client that is connected to this node.
-    pub(crate) fn address(self) -> Option<IpAddr> {
+    pub fn address(self) -> Option<IpAddr> {
         match self {
             Self::Address(address) | Self::Run(address, _) => Some(address),
             Self::Peer(_) | Self::WorkstationRun(..) | Self::Node | Self::SecondAttempts => None,

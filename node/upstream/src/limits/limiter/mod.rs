@@ -23,27 +23,27 @@ use tokio::time::Instant;
 
 use clients::{Client, ClientKey, Clients, QueueEntry};
 pub use clients::{ClientId, Parallelism};
-pub(in crate::upstream) use clients::{Waiter, count};
+pub(crate) use clients::{Waiter, count};
 use lane::Lane;
-pub(in crate::upstream) use lane::{LANE_REQUESTS_MAX, Transport};
+pub(crate) use lane::{LANE_REQUESTS_MAX, Transport};
 use refusals::{HostEvidence, RefusalHistory};
-pub(in crate::upstream) use refusals::{LIMIT_LIFETIME, RETRY_PAUSE, Refusal};
+pub(crate) use refusals::{LIMIT_LIFETIME, RETRY_PAUSE, Refusal};
 
 /// Up to this many bytes, the time for a file depends more on round trips than on bandwidth.
 pub const SMALL_FILE_BYTES_MAX: u64 = 256 * 1024;
 
 /// How often [`HostLimiter::schedule`] must be called while [`HostLimiter::depends_on_time`].
-pub(in crate::upstream) const TICK: Duration = Duration::from_millis(50);
+pub(crate) const TICK: Duration = Duration::from_millis(50);
 
 /// Identifies a request. Later requests have higher numbers.
-pub(in crate::upstream) type RequestId = u64;
+pub(crate) type RequestId = u64;
 
 /// Identifies a lane. Later lanes have higher numbers.
-pub(in crate::upstream) type LaneId = u64;
+pub(crate) type LaneId = u64;
 
 /// The order in which the requests of one client are sent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::upstream) enum Priority {
+pub(crate) enum Priority {
     Metadata,
     /// The rest of a file whose beginning the client may already have received.
     Remainder,
@@ -53,17 +53,17 @@ pub(in crate::upstream) enum Priority {
 
 /// The properties of a request that determine when and how it is sent.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::upstream) struct RequestProfile {
-    pub(in crate::upstream) priority: Priority,
-    pub(in crate::upstream) size: Option<u64>,
-    pub(in crate::upstream) can_pipeline: bool,
+pub(crate) struct RequestProfile {
+    pub(crate) priority: Priority,
+    pub(crate) size: Option<u64>,
+    pub(crate) can_pipeline: bool,
     /// Whether the client has pipelined further requests, which reach the limiter only after this one.
-    pub(in crate::upstream) has_later_requests: bool,
+    pub(crate) has_later_requests: bool,
     /// A detached signature is recognised only by its format, so a pipeline carries one signature at a time.
-    pub(in crate::upstream) is_signature: bool,
-    pub(in crate::upstream) can_multiplex: bool,
+    pub(crate) is_signature: bool,
+    pub(crate) can_multiplex: bool,
     /// Requests with a login have limiters of their own.
-    pub(in crate::upstream) uses_login: bool,
+    pub(crate) uses_login: bool,
 }
 
 impl RequestProfile {
@@ -74,7 +74,7 @@ impl RequestProfile {
 
 /// A decision that the limiter's driver must carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::upstream) enum Action {
+pub(crate) enum Action {
     Start(RequestId, LaneId, Transport),
     /// The lane's last request has left it.
     Release(LaneId),
@@ -82,9 +82,9 @@ pub(in crate::upstream) enum Action {
 
 /// The requests to one host, and what the node has learned about that host.
 #[derive(Default)]
-pub(in crate::upstream) struct HostLimiter {
+pub(crate) struct HostLimiter {
     /// Whether the host is known to keep HTTP/1.1 connections open, and has not mishandled a pipeline.
-    pub(in crate::upstream) supports_pipelining: bool,
+    pub(crate) supports_pipelining: bool,
     is_for_logins: bool,
     requests: BTreeMap<RequestId, RequestState>,
     lanes: BTreeMap<LaneId, Lane>,
@@ -113,12 +113,12 @@ enum Place {
 
 impl HostLimiter {
     /// Creates a limiter. `connections_max` bounds the demand of each client, and the lanes among which extra work runs.
-    pub(in crate::upstream) fn new(connections_max: usize) -> Self {
+    pub(crate) fn new(connections_max: usize) -> Self {
         Self { clients: Clients { connections_max, ..Clients::default() }, ..Self::default() }
     }
 
     /// Adds a request to the queue. Call [`Self::schedule`] after this and after every other change.
-    pub(in crate::upstream) fn enqueue(&mut self, profile: RequestProfile, waiters: BTreeSet<Waiter>) -> RequestId {
+    pub(crate) fn enqueue(&mut self, profile: RequestProfile, waiters: BTreeSet<Waiter>) -> RequestId {
         self.last_request += 1;
         self.is_for_logins = profile.uses_login;
         let request = RequestState { profile, waiters, place: Place::Queue, refusals: RefusalHistory::default() };
@@ -128,7 +128,7 @@ impl HostLimiter {
     }
 
     /// Records that a client has begun or ceased to wait for a request.
-    pub(in crate::upstream) fn set_waiting(&mut self, id: RequestId, waiter: Waiter, is_waiting: bool) {
+    pub(crate) fn set_waiting(&mut self, id: RequestId, waiter: Waiter, is_waiting: bool) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         let has_changed = if is_waiting { request.waiters.insert(waiter) } else { request.waiters.remove(&waiter) };
         if has_changed {
@@ -141,13 +141,13 @@ impl HostLimiter {
     }
 
     /// Removes a request that has ended or has been cancelled.
-    pub(in crate::upstream) fn remove(&mut self, id: RequestId, now: Instant) {
+    pub(crate) fn remove(&mut self, id: RequestId, now: Instant) {
         self.evidence.refused.remove(&id);
         self.take(id, now);
     }
 
     /// Returns a request to its place in the queue, because its lane has failed.
-    pub(in crate::upstream) fn requeue(&mut self, id: RequestId, may_share: bool, now: Instant) {
+    pub(crate) fn requeue(&mut self, id: RequestId, may_share: bool, now: Instant) {
         self.set_transport(id, Transport::Exclusive);
         self.change_request(id, now, |RequestState { place, profile, .. }| {
             *place = Place::Queue;
@@ -157,19 +157,19 @@ impl HostLimiter {
     }
 
     /// Sets whether further requests can join the lane of a running request.
-    pub(in crate::upstream) fn set_transport(&mut self, id: RequestId, transport: Transport) {
+    pub(crate) fn set_transport(&mut self, id: RequestId, transport: Transport) {
         if let Some(lane) = self.lane_of(id).and_then(|lane| self.lanes.get_mut(&lane)) {
             lane.transport = transport;
             self.clients.changed.extend(self.clients_of(id));
         }
     }
 
-    pub(in crate::upstream) fn lane_of(&self, id: RequestId) -> Option<LaneId> {
+    pub(crate) fn lane_of(&self, id: RequestId) -> Option<LaneId> {
         if let Place::Lane(lane, _) = self.requests.get(&id)?.place { Some(lane) } else { None }
     }
 
     /// Records that a running request has `received` more bytes, and how many it still expects.
-    pub(in crate::upstream) fn record_bytes(&mut self, id: RequestId, received: u64, bytes_to_come: u64, now: Instant) {
+    pub(crate) fn record_bytes(&mut self, id: RequestId, received: u64, bytes_to_come: u64, now: Instant) {
         if let Some(&RequestState { place: Place::Lane(lane, owner), .. }) = self.requests.get(&id)
             && let Some(lane) = self.lanes.get_mut(&lane)
         {
@@ -179,12 +179,12 @@ impl HostLimiter {
     }
 
     /// Returns whether any client waits for a request to this host.
-    pub(in crate::upstream) fn has_demand(&self) -> bool {
+    pub(crate) fn has_demand(&self) -> bool {
         self.clients.by_key.keys().any(Option::is_some)
     }
 
     /// Returns whether the host's limit keeps a client waiting.
-    pub(in crate::upstream) fn is_demand_blocked(&self) -> bool {
+    pub(crate) fn is_demand_blocked(&self) -> bool {
         self.fewest_lanes_of_blocked_client().is_some()
     }
 
@@ -197,12 +197,12 @@ impl HostLimiter {
     }
 
     /// Returns whether time alone can let a waiting request start.
-    pub(in crate::upstream) fn depends_on_time(&self) -> bool {
+    pub(crate) fn depends_on_time(&self) -> bool {
         self.evidence.limit.is_some() || !self.paused.is_empty()
     }
 
     /// Starts requests, and returns what has to be done since the previous call.
-    pub(in crate::upstream) fn schedule(&mut self, now: Instant) -> Vec<Action> {
+    pub(crate) fn schedule(&mut self, now: Instant) -> Vec<Action> {
         if self.evidence.limit.is_some() && !self.has_limit(now) {
             self.lift_limit();
         }

@@ -1,11 +1,12 @@
 //! Draws today's traffic as SVG: from upstream on the left, through the nodes, to the clients on the right. All bands
 //! have the same scale, so the difference between the two sides is the traffic saved.
 
+use imirror_telemetry::text::format_link_speed;
+
 use super::{DisplayedNode, group_nodes_by_zone};
-use crate::telemetry::text::format_link_speed;
-use crate::web::web_ui::SiteSnapshot;
-use crate::web::web_ui::markup::{Markup, format_bytes, html};
-use crate::web::web_ui::table::render_omitted_count;
+use crate::web_ui::SiteSnapshot;
+use crate::web_ui::markup::{Markup, format_bytes, html};
+use crate::web_ui::table::render_omitted_count;
 
 /// Maximum number of nodes in the diagram of the site on the Overview page.
 const OVERVIEW_DIAGRAM_NODES_MAX: usize = 6;
@@ -23,11 +24,11 @@ const BAND_HEIGHT_MAX: f64 = 26.0;
 /// The number of characters of a node's or a zone's name that fit into the diagram.
 const NAME_CHARS_MAX: usize = 15;
 
-pub(in crate::web::web_ui) fn render_site_diagram_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
+pub(in crate::web_ui) fn render_site_diagram_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
     render_site_diagram(snapshot, OVERVIEW_DIAGRAM_NODES_MAX)
 }
 
-pub(in crate::web::web_ui) fn render_full_site_diagram(snapshot: &SiteSnapshot<'_>) -> Markup {
+pub(in crate::web_ui) fn render_full_site_diagram(snapshot: &SiteSnapshot<'_>) -> Markup {
     render_site_diagram(snapshot, FULL_DIAGRAM_NODES_MAX)
 }
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use imirror_telemetry::text::replace_control_characters;
 use unicode_truncate::UnicodeTruncateStr;
 use unicode_width::UnicodeWidthStr;
 
 use super::{Cell, Table};
-use crate::telemetry::text::replace_control_characters;
 
 const COLUMN_GAP: &str = "  ";
 
