@@ -124,7 +124,8 @@ map_and_print() {
   print_changes
 }
 
-# Finds the time of this machine's own metadata for the repository. microdnf passes no $cachedir.
+# Finds the time of this machine's own metadata for the repository. microdnf's $cachedir is only a place for
+# the hook's own files.
 # Reads $refuses_old_copies, $is_service, $stage, $id, $original, $cachedir, $system_cachedir. Sets $kept_since.
 limit_old_copies() {
   if [ -n "$refuses_old_copies$is_service" ]; then
@@ -134,7 +135,7 @@ limit_old_copies() {
   # At this stage, dnf has already loaded its metadata.
   [ "$stage" != packages ] || return 0
 
-  if [ -n "$cachedir" ]; then
+  if [ "$cachedir" != "$RUN/known" ]; then
     find_url_hash "$original"
     set -- "$cachedir/$id-$url_hash/$REPOMD" ${system_cachedir:+"$system_cachedir/$id-$url_hash/$REPOMD"}
   else

@@ -302,6 +302,18 @@ fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_re
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn microdnf_gets_no_old_copy_from_before_its_own_metadata() {
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    lab.client.sh("touch /usr/bin/microdnf; /usr/local/sbin/imirror-setup --family dnf");
+    let copies = lab.client.sh("own=/var/cache/yum/metadata/lab1-9-x86_64/repodata; mkdir -p $own
+        echo '<repomd><timestamp>1700000000</timestamp></repomd>' >$own/repomd.xml
+        cat $(/usr/local/lib/imirror/dnf-copies | cut -d , -f 1)/lab.repo");
+    assert_eq!(copies.matches("/-/kept/").count(), 5, "{copies}");
+    assert_eq!(copies.matches("/since-1700000000/").count(), 1, "{copies}");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf5_keeps_the_password_of_a_repository_whose_id_begins_another_id() {
     let lab = DnfFixture::new(ClientDistribution::Today);
     lab.client.sh(
