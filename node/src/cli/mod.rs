@@ -1,6 +1,7 @@
 //! The command line. `imirror run` starts the node. The other subcommands either talk to a running node over its
 //! control socket or work without one.
 
+mod apt_cacher_ng;
 mod arguments;
 mod client_config;
 mod control;
@@ -13,6 +14,7 @@ mod http_client;
 mod install;
 mod log;
 mod login;
+mod machine;
 mod offline;
 mod prefetch;
 mod prepare;
@@ -156,8 +158,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             }
             loaded.check_node_can_start()?;
             let listen = loaded.config.listen;
-            imirror_daemon::run(loaded)
-                .map_err(|error| install::apt_cacher_ng::explain_port_conflict(error, listen))?;
+            imirror_daemon::run(loaded).map_err(|error| apt_cacher_ng::explain_port_conflict(error, listen))?;
         }
         Command::Status(output) => {
             let socket = socket_for_read_only_command()?;
@@ -419,7 +420,7 @@ struct ConfigCheckOutput<'a> {
 fn check_config(loaded: &LoadedConfig, output: OutputFormat) -> anyhow::Result<()> {
     loaded.check_node_can_start()?;
     let mut service_files = loaded.files.iter().filter(|file| file.starts_with("/etc/imirror"));
-    if let Some(file) = service_files.find(|file| install::is_unreadable_for_service(file)) {
+    if let Some(file) = service_files.find(|file| machine::is_unreadable_for_service(file)) {
         let file = quote_for_shell(&file.to_string_lossy());
         let remedy = format!("sudo chgrp imirror {file} && sudo chmod 640 {file}");
         return Err(UsageError(format!("the service's user cannot read {file}. Run: {remedy}")).into());

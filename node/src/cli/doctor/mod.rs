@@ -25,8 +25,7 @@ use imirror_upstream::{ListenAddress, UpstreamComponents};
 use serde::Serialize;
 
 use super::screen::format_bytes;
-use super::{control, detect, install, readers, site};
-use crate::cli::install::apt_cacher_ng;
+use super::{apt_cacher_ng, control, detect, install, readers, site};
 pub(super) use uplink::check_parent_proxy;
 
 /// The lowest open file limit that `imirror doctor` accepts without a note. This many descriptors cover the upstream

@@ -14,9 +14,8 @@ use imirror_web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture}
 use imirror_web::setup;
 
 use super::SERVICE_DIRS;
-use super::machine::{SERVICE_USER, User};
+use crate::cli::machine::{INSTALLED_BINARY_PATH, SERVICE_USER, User};
 
-pub(super) const INSTALLED_BINARY_PATH: &str = "/usr/bin/imirror";
 pub(in crate::cli) const SYSTEMD_UNIT_PATH: &str = "/usr/lib/systemd/system/imirror.service";
 
 /// The main configuration file. It is never overwritten, because the administrator may have edited it.

@@ -1,15 +1,10 @@
 //! Implements `imirror install` and `imirror uninstall`. The binary installs itself as a service with the same files as
 //! the distribution packages, and can remove all of them again.
 
-pub(super) mod apt_cacher_ng;
 mod config_dir;
 mod data_dirs;
-pub(super) mod dnf_settings;
 mod files;
 mod interruption;
-mod machine;
-mod machine_exceptions;
-mod machine_proxy;
 pub(super) mod parent_proxy;
 mod settings;
 pub(super) mod takeover;
@@ -31,13 +26,12 @@ use imirror_web::endpoint::Endpoint;
 use imirror_web::setup;
 use rustix::fs::Mode;
 
-use super::{control, doctor, readers, request_node_api, site, site_settings};
+use super::machine::{self, INSTALLED_BINARY_PATH, PackageManager, User, command_output, run_system_tool};
+use super::{apt_cacher_ng, control, doctor, readers, request_node_api, site, site_settings};
 use data_dirs::DataDir;
-use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
+use files::ReplacedFiles;
 pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically, write_secret_file};
 use interruption::InterruptionGuard;
-pub(super) use machine::is_unreadable_for_service;
-use machine::{PackageManager, User, command_output, run_system_tool};
 pub(super) use settings::load_as_service;
 use takeover::{ManuallyStartedNode, Takeover};
 

@@ -13,9 +13,9 @@ use imirror_telemetry::text::quote_for_shell;
 use imirror_web::endpoint::Endpoint;
 
 use super::files::ReplacedFiles;
-use super::machine_exceptions::MachineExceptions;
-use super::machine_proxy::{MachineProxy, repository_servers};
 use super::settings;
+use crate::cli::machine::proxy::{MachineProxy, repository_servers};
+use crate::cli::machine::proxy_exceptions::MachineExceptions;
 use crate::cli::{detect, doctor, request_node_api};
 
 pub(super) const PROXY_KEY: &str = "upstream.proxy";

@@ -13,8 +13,8 @@ use imirror_base::os::disk;
 
 use super::SERVICE_DIRS;
 use super::files::{ReplacedFiles, write_file_atomically};
-use super::machine::{SERVICE_USER, User};
 use super::parent_proxy::running_node_status;
+use crate::cli::machine::{SERVICE_USER, User};
 use crate::cli::screen::format_bytes;
 use crate::cli::{UsageError, sanitise_for_terminal};
 

@@ -14,7 +14,7 @@ use rustix::net::UCred;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, kill_process};
 
-use super::machine::{self, User};
+use crate::cli::machine::{self, User};
 use crate::cli::screen::format_bytes;
 
 /// The service's state and cache directories. Each is paired with the directory, relative to a user's home, that a

@@ -16,9 +16,9 @@ use imirror_protocol::token::Token;
 use imirror_web::setup;
 
 use super::files::{self, ReplacedFiles, write_file_atomically};
-use super::machine::{SERVICE_USER, run_system_tool};
 use super::{InstallArgs, SERVICE_UNIT_NAME};
 use crate::cli::client_config::embedded_setup_script;
+use crate::cli::machine::{SERVICE_USER, run_system_tool};
 use crate::cli::site;
 
 const ROLE_FILE: &str = "etc/imirror/conf.d/workstation.toml";

@@ -9,7 +9,7 @@ use imirror_base::config::{Config, Login};
 use imirror_content::Url;
 use imirror_proxy::logins::{BaseUrl, LoadedLogin, test_login};
 
-use crate::cli::{UsageError, install};
+use crate::cli::{UsageError, machine};
 
 /// The directories that `ProtectHome` and `PrivateTmp` hide from the service.
 const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
@@ -25,7 +25,7 @@ pub(super) fn check_service_can_read(login: &Login) -> anyhow::Result<()> {
     for path in paths {
         let remedy = if is_hidden(&path) || path.canonicalize().is_ok_and(|target| is_hidden(&target)) {
             "It has no access to home and temporary directories, so copy the files to a directory under /etc"
-        } else if install::is_unreadable_for_service(&path) {
+        } else if machine::is_unreadable_for_service(&path) {
             "Let the group imirror read it, and enter its directories"
         } else {
             continue;

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use imirror_proxy::logins::parse_url_file;
 use percent_encoding::{CONTROLS, NON_ALPHANUMERIC, percent_encode};
 
-use crate::cli::install::dnf_settings::{Section, parse_sections};
+use crate::cli::machine::dnf_settings::{Section, parse_sections};
 
 /// The beginnings of the query parameters that configure libzypp. No server receives them.
 const LIBZYPP_PARAMETERS: [&str; 4] = ["proxy", "credentials=", "auth=", "ssl_"];

@@ -1,4 +1,8 @@
-//! Checks whether imirror can be installed on this machine, and runs the system tools that the installation needs.
+//! Inspects this machine's users, packages and proxy settings, and runs its system tools.
+
+pub(super) mod dnf_settings;
+pub(super) mod proxy;
+pub(super) mod proxy_exceptions;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -9,7 +13,7 @@ use imirror_base::os::process;
 use rustix::fs::Access;
 use rustix::io::Errno;
 
-use super::files::INSTALLED_BINARY_PATH;
+pub(super) const INSTALLED_BINARY_PATH: &str = "/usr/bin/imirror";
 
 /// The timeout for system tools such as `systemctl`. The timeout is long because `systemctl restart` waits until the
 /// node is ready, and a node that has lost its cache index may first have to read the whole cache.
@@ -107,7 +111,7 @@ impl User {
 
 /// Returns whether the service's user is unable to read a file. Returns false if that cannot be tested, because the
 /// caller is not root or the user does not exist.
-pub(in crate::cli) fn is_unreadable_for_service(file: &Path) -> bool {
+pub(super) fn is_unreadable_for_service(file: &Path) -> bool {
     let as_service = ["--reuid", SERVICE_USER, "--regid", SERVICE_USER, "--init-groups", "test", "!", "-r"];
     system_tool_command("setpriv", &as_service).arg(file).output().is_ok_and(|output| output.status.success())
 }

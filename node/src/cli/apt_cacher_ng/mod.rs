@@ -17,7 +17,7 @@ use anyhow::{Context, ensure};
 use imirror_base::os::net;
 use imirror_telemetry::text::{quote_for_shell, replace_control_characters};
 
-use super::write_file_atomically;
+use super::install::write_file_atomically;
 use crate::cli::UsageError;
 use conversion::Conversion;
 use settings::Settings;
@@ -27,7 +27,7 @@ pub(super) const CONFIG_DIR: &str = "/etc/apt-cacher-ng";
 /// The file for the converted settings. `deploy/tmpfiles.d/imirror.conf` sets its group.
 pub(super) const DROP_IN_PATH: &str = "/etc/imirror/conf.d/apt-cacher-ng.toml";
 
-pub(in crate::cli) const SWITCH_ADVICE: &str = "apt-cacher-ng is using the node's port. Run `sudo imirror install` for the steps that replace it, or set `listen`.";
+pub(super) const SWITCH_ADVICE: &str = "apt-cacher-ng is using the node's port. Run `sudo imirror install` for the steps that replace it, or set `listen`.";
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,7 +35,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROOT_PAGE_STATUS: &[u8] = b"HTTP/1.1 406 Usage Information";
 
 /// Returns whether apt-cacher-ng responds on this machine at the address on which the node would listen.
-pub(in crate::cli) fn is_listening(listen: SocketAddr) -> bool {
+pub(super) fn is_listening(listen: SocketAddr) -> bool {
     let addresses = if listen.ip().is_unspecified() {
         [Some(Ipv4Addr::LOCALHOST.into()), net::primary_own_address()]
     } else {
@@ -54,7 +54,7 @@ pub(in crate::cli) fn is_listening(listen: SocketAddr) -> bool {
 
 /// Turns the `error` of a node that could not start into a usage error if apt-cacher-ng has its port. systemd does not
 /// retry after that error, so the node does not take the port, without the old settings, when apt-cacher-ng restarts.
-pub(in crate::cli) fn explain_port_conflict(error: anyhow::Error, listen: SocketAddr) -> anyhow::Error {
+pub(super) fn explain_port_conflict(error: anyhow::Error, listen: SocketAddr) -> anyhow::Error {
     let is_in_use = error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse);
     if is_in_use && is_listening(listen) { UsageError(SWITCH_ADVICE.into()).into() } else { error }
 }

@@ -11,8 +11,8 @@ use imirror_base::config::{PROXY_VARIABLES, ParentProxy, ProcessEnvironment};
 use imirror_common::proxy_url::ProxyUrl;
 use imirror_content::Url;
 
+use super::command_output;
 use super::dnf_settings::DnfSettings;
-use super::machine::command_output;
 
 // These are the sources of proxy settings, with the names that they have in messages.
 pub(super) const APT: &str = "apt";
@@ -35,16 +35,16 @@ const SOURCE_FILE_BYTES_MAX: u64 = 1 << 20;
 const REPOSITORY_SERVERS_MAX: usize = 8;
 
 /// A proxy in this machine's settings.
-pub(super) struct MachineProxy {
+pub(in crate::cli) struct MachineProxy {
     /// The variable, file or program that names the proxy.
-    pub(super) source: String,
+    pub(in crate::cli) source: String,
     /// The URL, which always has a port.
     pub(super) url: ProxyUrl,
 }
 
 impl MachineProxy {
     /// Returns the machine's HTTP proxies. Those of the package managers come first, because they allow the mirrors.
-    pub(super) fn all() -> Vec<Self> {
+    pub(in crate::cli) fn all() -> Vec<Self> {
         let dnf = DnfSettings::read();
         let environment_file = fs::read_to_string(ENVIRONMENT_FILE).unwrap_or_default();
         let apt = command_output("apt-config", &["shell", "a", "Acquire::http::Proxy", "b", "Acquire::https::Proxy"]);
@@ -80,7 +80,7 @@ impl MachineProxy {
         proxies
     }
 
-    pub(super) fn address(&self) -> String {
+    pub(in crate::cli) fn address(&self) -> String {
         self.url.address(DEFAULT_HTTP_PROXY_PORT)
     }
 
@@ -94,12 +94,12 @@ impl MachineProxy {
         self.url.port == Some(parent.port) && (self.url.host == parent.host || shares_address())
     }
 
-    pub(super) fn full_url(&self) -> String {
+    pub(in crate::cli) fn full_url(&self) -> String {
         self.url.to_full_url(DEFAULT_HTTP_PROXY_PORT)
     }
 
     /// Returns the URL with a placeholder for its login.
-    pub(super) fn url_for_display(&self) -> String {
+    pub(in crate::cli) fn url_for_display(&self) -> String {
         let login = self.url.login.as_ref().map(|_| "USER:PASSWORD".into());
         ProxyUrl { login, ..self.url.clone() }.to_full_url(DEFAULT_HTTP_PROXY_PORT)
     }
@@ -112,7 +112,7 @@ pub(super) fn assignments(text: &str) -> BTreeMap<String, String> {
 }
 
 /// Returns the top-level URL of each server from which this machine gets packages.
-pub(super) fn repository_servers() -> Vec<Url> {
+pub(in crate::cli) fn repository_servers() -> Vec<Url> {
     let files = SOURCE_LISTS.into_iter().map(Path::new).flat_map(|path| {
         let entries = fs::read_dir(path).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).chain([path.to_owned()])

@@ -5,20 +5,20 @@ use std::fs;
 
 use imirror_base::config::{ParentProxy, ProcessEnvironment, no_proxy};
 
+use super::command_output;
 use super::dnf_settings::DnfSettings;
-use super::machine::command_output;
-use super::machine_proxy::{APT, DNF, ENVIRONMENT, ENVIRONMENT_FILE, MachineProxy, assignments, servers_in};
+use super::proxy::{APT, DNF, ENVIRONMENT, ENVIRONMENT_FILE, MachineProxy, assignments, servers_in};
 
 /// This machine's exceptions to one proxy.
 #[derive(Debug, Default)]
-pub(super) struct MachineExceptions {
+pub(in crate::cli) struct MachineExceptions {
     /// The entries for `upstream.no_proxy`, sorted, so that machines with the same exceptions have the same setting.
-    pub(super) valid: Vec<String>,
-    pub(super) malformed: BTreeSet<String>,
+    pub(in crate::cli) valid: Vec<String>,
+    pub(in crate::cli) malformed: BTreeSet<String>,
 }
 
 impl MachineExceptions {
-    pub(super) fn read(parent: &ParentProxy) -> Self {
+    pub(in crate::cli) fn read(parent: &ParentProxy) -> Self {
         let query = ["dump", "--format", "%f=%v%n", "Acquire::http::Proxy", "Acquire::https::Proxy"];
         let in_variable = |variables| no_proxy::read_variable(&variables).unwrap_or_default().1;
         let sources = [
