@@ -6,9 +6,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
+use imirror_base::config::CommandLineOverrides;
+use imirror_common::privacy::redact_login;
 use imirror_content::family::PackageManagerInfo;
 use imirror_telemetry::status::ClientQuery;
 
+use super::output::OutputFormat;
+use super::usage::UsageError;
 use super::{client_config, help, install, login, offline, prefetch, readers, site, squid};
 
 const HELP_FOOTER: &str = "\
@@ -28,7 +32,7 @@ Each configuration key also has an environment variable, such as IMIRROR_CACHE_S
 /// Cache Linux packages, container images and Python packages for a LAN.
 #[derive(Debug, Parser)]
 #[command(name = "imirror", version, after_help = HELP_FOOTER, arg_required_else_help = true)]
-#[command(help_template = help::help_template())]
+#[command(help_template = help::help_template::<Command>())]
 pub(super) struct Arguments {
     /// Set the log level: error, warn, info, debug, trace, or a filter such as `imirror::fetch=debug`.
     #[arg(long, global = true, env = "IMIRROR_LOG", hide_env_values = true, value_name = "FILTER")]
@@ -437,9 +441,24 @@ pub(super) enum SiteCommand {
     DropFormerKeys,
 }
 
-#[derive(Debug, Clone, Copy, Args)]
-pub(super) struct OutputFormat {
-    /// Print JSON. A failure is printed as an object with an `error` field.
-    #[arg(long, global = true)]
-    pub(super) json: bool,
+pub(super) fn overrides(settings: &ConfigFlags) -> Result<CommandLineOverrides, UsageError> {
+    let mut overrides =
+        CommandLineOverrides { file: settings.config.clone(), socket: settings.socket.clone(), settings: Vec::new() };
+    let mut set = |flag: &str, key: &str, value: &Option<String>| {
+        if let Some(value) = value {
+            overrides.settings.push((flag.to_owned(), key.to_owned(), value.clone()));
+        }
+    };
+    for pair in &settings.set {
+        let (key, value) = pair
+            .split_once('=')
+            .ok_or_else(|| UsageError(format!("--set {}: expected KEY=VALUE", redact_login(pair))))?;
+        set("--set", key.trim(), &Some(value.to_owned()));
+    }
+    set("--listen", "listen", &settings.listen);
+    set("--cache-dir", "cache_dir", &settings.cache_dir);
+    set("--state-dir", "state_dir", &settings.state_dir);
+    set("--cache-size", "cache_size", &settings.cache_size);
+    set("--proxy", "upstream.proxy", &settings.proxy);
+    Ok(overrides)
 }

@@ -6,6 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use imirror_base::config::LoadedConfig;
+use imirror_web::endpoint::Endpoint;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{http_client, install};
@@ -115,6 +118,25 @@ fn request_error(error: io::Error) -> anyhow::Error {
         }
         _ => anyhow!("the node closed the connection to its control socket: {error}"),
     }
+}
+
+pub(super) fn request_node_api<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
+    parse_node_response(request_without_timeout(socket, method, path)?)
+}
+
+pub(super) fn parse_node_response<T: DeserializeOwned>(response: Value) -> anyhow::Result<T> {
+    serde_json::from_value(response)
+        .context("cannot parse the node's response; check that the node runs the same version as this command")
+}
+
+/// Returns the address of the running node, or a guess based on the configuration if no node is running.
+pub(super) fn local_node_address(loaded: &LoadedConfig) -> String {
+    let running = request_without_timeout(&loaded.config.socket, "GET", Endpoint::Status.path()).ok();
+    let address = running.and_then(|status| Some(status["node"]["address"].as_str()?.to_owned()));
+    address.unwrap_or_else(|| match loaded.config.listen {
+        listen if listen.ip().is_unspecified() => format!("localhost:{}", listen.port()),
+        listen => listen.to_string(),
+    })
 }
 
 #[cfg(test)]

@@ -39,9 +39,9 @@ pub(super) fn hide_unused_options(root: Command) -> Command {
     })
 }
 
-/// Returns the clap template for the top-level help.
-pub(super) fn help_template() -> StyledStr {
-    let root = super::Command::augment_subcommands(Command::new("imirror"));
+/// Returns the clap template for the top-level help, which lists the subcommands of `S`.
+pub(super) fn help_template<S: Subcommand>() -> StyledStr {
+    let root = S::augment_subcommands(Command::new("imirror"));
     let header = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);

@@ -18,7 +18,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use super::UsageError;
+use super::usage::UsageError;
 
 /// Initialises logging for this process. `filter` uses the syntax of [`Targets`], and defaults to `RUST_LOG` or
 /// else to `info`.

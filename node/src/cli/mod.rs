@@ -9,13 +9,13 @@ mod demo;
 mod detect;
 mod doctor;
 mod help;
-mod hints;
 mod http_client;
 mod install;
 mod log;
 mod login;
 mod machine;
 mod offline;
+mod output;
 mod prefetch;
 mod prepare;
 mod progress;
@@ -30,8 +30,9 @@ mod status;
 mod tables;
 mod top;
 mod unused_options;
+mod usage;
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -40,22 +41,26 @@ use anyhow::Context;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use imirror_common::privacy::redact_login;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 // This parser is public only for its fuzz target.
 #[doc(hidden)]
 pub use self::login::input::convert_to_url_file;
 
-use imirror_base::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
+use imirror_base::config::{self, ConfigError, LoadedConfig, ProcessEnvironment};
 use imirror_base::os::clock::Clock;
 use imirror_telemetry::status::{
     CacheVerificationProgress, DrainProgress, Health, PurgeSummary, Status, UrlLookupResult,
 };
-use imirror_telemetry::text::{quote_for_shell, replace_control_character, replace_control_characters};
+use imirror_telemetry::text::{quote_for_shell, replace_control_characters};
 use imirror_web::endpoint::Endpoint;
 use imirror_web::queries::percent_encode;
 
-use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, OutputFormat, SiteCommand};
+use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, SiteCommand, overrides};
+use self::control::{parse_node_response, request_node_api};
+use self::output::{
+    OutputFormat, escape_json_for_terminal, print_text_or_json, sanitise_for_terminal, terminal_width, write_stdout,
+};
+use self::usage::{UsageError, print_curly_quote_hint};
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
@@ -92,20 +97,13 @@ pub fn main() -> ExitCode {
 
 /// Prints a usage error, or the requested help or version, and exits.
 fn exit_with_usage(error: clap::Error) -> ! {
-    let error = hints::add_subcommand_hint(imirror_client::cli::redact_usage_error(error));
+    let error = usage::add_subcommand_hint(imirror_client::cli::redact_usage_error(error));
     if error.use_stderr() {
         let _ = error.print();
         print_curly_quote_hint();
         std::process::exit(error.exit_code())
     }
     error.exit()
-}
-
-fn print_curly_quote_hint() {
-    let arguments = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    if let Some(hint) = hints::curly_quote_hint(arguments) {
-        let _ = writeln!(io::stderr(), "imirror: {hint}");
-    }
 }
 
 /// Returns whether `--json` was given at any level of subcommand.
@@ -127,10 +125,6 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         _ => 1,
     }
 }
-
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct UsageError(String);
 
 fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let mut settings = arguments.settings;
@@ -310,28 +304,6 @@ fn load_config(settings: &ConfigFlags, environment: &ProcessEnvironment) -> anyh
     Ok(config::load(&overrides(settings)?, environment)?)
 }
 
-fn overrides(settings: &ConfigFlags) -> Result<CommandLineOverrides, UsageError> {
-    let mut overrides =
-        CommandLineOverrides { file: settings.config.clone(), socket: settings.socket.clone(), settings: Vec::new() };
-    let mut set = |flag: &str, key: &str, value: &Option<String>| {
-        if let Some(value) = value {
-            overrides.settings.push((flag.to_owned(), key.to_owned(), value.clone()));
-        }
-    };
-    for pair in &settings.set {
-        let (key, value) = pair
-            .split_once('=')
-            .ok_or_else(|| UsageError(format!("--set {}: expected KEY=VALUE", redact_login(pair))))?;
-        set("--set", key.trim(), &Some(value.to_owned()));
-    }
-    set("--listen", "listen", &settings.listen);
-    set("--cache-dir", "cache_dir", &settings.cache_dir);
-    set("--state-dir", "state_dir", &settings.state_dir);
-    set("--cache-size", "cache_size", &settings.cache_size);
-    set("--proxy", "upstream.proxy", &settings.proxy);
-    Ok(overrides)
-}
-
 /// Loads the configuration for `imirror config`. A user without a node or files of their own gets that of the service.
 fn load_config_to_show(settings: &ConfigFlags) -> anyhow::Result<LoadedConfig> {
     let environment = ProcessEnvironment::capture();
@@ -356,15 +328,6 @@ fn warn_of_pending_restart(loaded: &LoadedConfig) {
     {
         let _ = writeln!(io::stderr(), "imirror: warning: {problem}. {}.", problem.advice);
     }
-}
-
-fn request_node_api<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
-    parse_node_response(control::request_without_timeout(socket, method, path)?)
-}
-
-fn parse_node_response<T: DeserializeOwned>(response: serde_json::Value) -> anyhow::Result<T> {
-    serde_json::from_value(response)
-        .context("cannot parse the node's response; check that the node runs the same version as this command")
 }
 
 /// Makes the node compare every cached file with its digest, and waits for the result. The node continues the check
@@ -428,71 +391,6 @@ fn check_config(loaded: &LoadedConfig, output: OutputFormat) -> anyhow::Result<(
     print_config_warnings(loaded);
     let checked = ConfigCheckOutput { files: &loaded.files, warnings: &loaded.all_warnings() };
     print_text_or_json(&checked, output, |checked| screen::format_config_check_result(checked.files))
-}
-
-/// Returns the address of the running node, or a guess based on the configuration if no node is running.
-fn local_node_address(loaded: &LoadedConfig) -> String {
-    let running = control::request_without_timeout(&loaded.config.socket, "GET", Endpoint::Status.path()).ok();
-    let address = running.and_then(|status| Some(status["node"]["address"].as_str()?.to_owned()));
-    address.unwrap_or_else(|| match loaded.config.listen {
-        listen if listen.ip().is_unspecified() => format!("localhost:{}", listen.port()),
-        listen => listen.to_string(),
-    })
-}
-
-/// Returns the node addresses to write into a client's configuration: that of the node on this machine, then those of
-/// its running peers, up to `CLIENT_SETUP_NODES_MAX` in all.
-fn running_node_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
-    const CLIENT_SETUP_NODES_MAX: usize = 4;
-    let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())
-        .map_err(|error| error.context("specify a node with --node HOST:PORT"))?;
-    let alive = status.site.nodes.into_iter().filter(|node| node.state == "alive" && node.id != status.node.id);
-    let others = alive.map(|node| node.address).filter(|address| !address.is_empty());
-    Ok(std::iter::once(status.node.address).chain(others).take(CLIENT_SETUP_NODES_MAX).collect())
-}
-
-/// Returns the width of the terminal in columns, or `usize::MAX` if standard output is not a terminal.
-fn terminal_width() -> usize {
-    if io::stdout().is_terminal() {
-        crossterm::terminal::size().map_or(80, |(columns, _)| usize::from(columns).max(40))
-    } else {
-        usize::MAX
-    }
-}
-
-fn print_text_or_json<T: Serialize>(
-    value: &T,
-    output: OutputFormat,
-    format_text: impl Fn(&T) -> String,
-) -> anyhow::Result<()> {
-    if output.json {
-        write_stdout(&(escape_json_for_terminal(&serde_json::to_string_pretty(value)?) + "\n"))
-    } else {
-        write_stdout(&sanitise_for_terminal(&format_text(value)))
-    }
-}
-
-/// Replaces control characters, so that untrusted names cannot send escape sequences to the terminal.
-fn sanitise_for_terminal(text: &str) -> String {
-    text.chars().map(|c| if matches!(c, '\n' | '\t') { c } else { replace_control_character(c) }).collect()
-}
-
-/// Escapes the control characters that JSON allows in a string, such as U+009B, which starts an escape sequence in some
-/// terminals. The values stay the same.
-fn escape_json_for_terminal(json: &str) -> String {
-    let mut escaped = String::with_capacity(json.len());
-    for c in json.chars() {
-        if c == '\n' || replace_control_character(c) == c {
-            escaped.push(c)
-        } else {
-            escaped += &format!("\\u{:04x}", u32::from(c));
-        }
-    }
-    escaped
-}
-
-fn write_stdout(text: &str) -> anyhow::Result<()> {
-    Ok(io::stdout().write_all(text.as_bytes())?)
 }
 
 #[cfg(test)]

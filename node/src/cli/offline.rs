@@ -10,7 +10,8 @@ use imirror_cluster::declarations::DECLARATION_PERIOD_MAX;
 use imirror_telemetry::status::{DeclarationResult, DeclaredOutage};
 use imirror_web::endpoint::Endpoint;
 
-use super::{OutputFormat, print_text_or_json, request_node_api};
+use super::control::request_node_api;
+use super::output::{OutputFormat, print_text_or_json};
 
 #[derive(Debug, Args)]
 pub(super) struct OfflineArgs {

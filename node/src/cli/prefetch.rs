@@ -13,9 +13,11 @@ use imirror_telemetry::status::{ImportProgress, PrefetchPackageStatus, Prefetche
 use imirror_telemetry::text::replace_control_characters;
 use imirror_web::endpoint::Endpoint;
 
+use super::control::{self, request_node_api};
+use super::output::{OutputFormat, print_text_or_json};
 use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
-use super::{OutputFormat, control, offline, prepare, print_text_or_json, request_node_api};
+use super::{offline, prepare};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PrefetchCommand {

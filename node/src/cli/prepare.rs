@@ -10,10 +10,12 @@ use imirror_telemetry::status::{DeclarationResult, Readiness, ReadinessState, Se
 use imirror_web::endpoint::Endpoint;
 use imirror_web::queries::percent_encode;
 
+use super::control::request_node_api;
 use super::offline::describe_unconfirmed;
+use super::output::{OutputFormat, print_text_or_json};
 use super::progress::ProgressDisplay;
 use super::screen::format_bytes;
-use super::{OutputFormat, UsageError, print_text_or_json, request_node_api};
+use super::usage::UsageError;
 
 const NAME_BYTES_MAX: usize = 200;
 

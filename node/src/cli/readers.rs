@@ -18,10 +18,11 @@ use imirror_telemetry::text::replace_control_characters;
 use imirror_web::endpoint::Endpoint;
 use imirror_web::queries::{file_list_query_string, percent_encode};
 
+use super::control::{self, request_node_api};
+use super::output::{OutputFormat, print_text_or_json, terminal_width};
 use super::status::SHOWN_REPOSITORIES_MAX;
-use super::{
-    OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_node_api, screen, tables, terminal_width,
-};
+use super::usage::print_curly_quote_hint;
+use super::{screen, tables};
 
 /// How long `imirror status` waits for a number of cached files, which a large cache or a failing peer can delay.
 const FILE_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -144,7 +145,7 @@ pub(super) fn count_cached_files(socket: &Path, status: &Status) -> BTreeMap<Str
         let query = FileListQuery { pattern, limit: FileListQuery::FILE_LIMIT_MAX, ..FileListQuery::default() };
         let path = Endpoint::FileList.with_query(&file_list_query_string(&query));
         let Ok(response) = control::request_with_timeout(socket, "GET", &path, Some(FILE_COUNT_TIMEOUT)) else { break };
-        let Ok(listing) = super::parse_node_response(response) else { break };
+        let Ok(listing) = control::parse_node_response(response) else { break };
         listings.insert(repo.name.clone(), listing);
     }
     listings
@@ -183,5 +184,5 @@ pub(super) fn remove_node(socket: &Path, node: Option<&str>) -> anyhow::Result<R
     let query = node.map_or_else(|| "self".into(), |node| format!("node={}", percent_encode(node)));
     let path = Endpoint::RemoveNode.with_query(&query);
     // `imirror uninstall` sends this request too, so use a timeout. Otherwise, a hung node could never be uninstalled.
-    super::parse_node_response(control::request_with_timeout(socket, "POST", &path, Some(Duration::from_secs(10)))?)
+    control::parse_node_response(control::request_with_timeout(socket, "POST", &path, Some(Duration::from_secs(10)))?)
 }

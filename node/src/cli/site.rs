@@ -21,7 +21,9 @@ use imirror_web::endpoint::Endpoint;
 use imirror_web::setup;
 use serde::Serialize;
 
-use super::{UsageError, control, install, prompt, request_node_api, site_settings};
+use super::control::{self, request_node_api};
+use super::usage::UsageError;
+use super::{install, prompt, site_settings};
 
 /// The maximum number of bytes to read from standard input for a site token. A valid token is much shorter.
 const TOKEN_INPUT_BYTES_MAX: u64 = 4096;

@@ -10,8 +10,9 @@ use imirror_cluster::joining::request_site_settings;
 use imirror_protocol::token::Token;
 use imirror_telemetry::text::quote_for_shell;
 
+use super::output::sanitise_for_terminal;
 use super::screen::truncate;
-use super::{install, sanitise_for_terminal, site};
+use super::{install, site};
 
 /// A repository can have hundreds of aliases, which would push the notes off the screen.
 const SHOWN_SETTING_WIDTH_MAX: usize = 150;

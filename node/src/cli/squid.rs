@@ -26,8 +26,10 @@ use imirror_web::endpoint::{Endpoint, MEMBERS_QUERY};
 use imirror_web::queries::percent_encode;
 use parking_lot::RwLock;
 
+use super::control;
+use super::output::OutputFormat;
 use super::session::{ConnectionLivenessProbe, NodeConnection};
-use super::{OutputFormat, UsageError};
+use super::usage::UsageError;
 
 /// The timeout for requests to a node. A node that takes longer is treated as down.
 const NODE_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -179,7 +181,7 @@ pub(super) fn keep_squid_config_updated(file: &Path, args: &SquidConfigArgs, con
     let mut scheduler = SquidReloadScheduler::new(interval, fs::read_to_string(file).ok());
     let mut last_logged = String::new();
     loop {
-        let generated = super::request_node_api::<Status>(&config.socket, "GET", Endpoint::Status.path());
+        let generated = control::request_node_api::<Status>(&config.socket, "GET", Endpoint::Status.path());
         let generated = generated.and_then(|status| args.generate_squid_config(&status, config));
         let problem = generated.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
         log_if_changed(&mut last_logged, problem.unwrap_or_default());

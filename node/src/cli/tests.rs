@@ -1,4 +1,5 @@
 use clap::Parser;
+use imirror_base::config::CommandLineOverrides;
 use imirror_base::os::clock::Timestamp;
 use imirror_telemetry::status::{ChecksumInRepositoryMetadata, StoredObject};
 use imirror_web::binary::BinaryInfo;
@@ -167,7 +168,7 @@ fn errors_map_to_their_exit_codes() {
     let missing_socket = Path::new("/nonexistent/control.sock");
     let error = request_node_api::<Status>(missing_socket, "GET", "/-/api/status").unwrap_err();
     assert_eq!(exit_code(&error), 3);
-    let error = running_node_addresses(missing_socket).unwrap_err();
+    let error = client_config::running_node_addresses(missing_socket).unwrap_err();
     assert_eq!(exit_code(&error), 3);
     assert!(format!("{error:#}").starts_with("specify a node with --node HOST:PORT: "), "{error:#}");
     assert_eq!(exit_code(&anyhow::anyhow!("something")), 1);

@@ -5,8 +5,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use imirror_base::config::keys::is_covered_by;
 
-use super::arguments::{Arguments, Command, ConfigCommand, SiteCommand};
-use super::overrides;
+use super::arguments::{Arguments, Command, ConfigCommand, SiteCommand, overrides};
 
 /// The global options that a subcommand uses.
 struct UsedOptions {

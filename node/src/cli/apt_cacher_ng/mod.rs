@@ -18,7 +18,7 @@ use imirror_base::os::net;
 use imirror_telemetry::text::{quote_for_shell, replace_control_characters};
 
 use super::install::write_file_atomically;
-use crate::cli::UsageError;
+use crate::cli::usage::UsageError;
 use conversion::Conversion;
 use settings::Settings;
 

@@ -13,10 +13,14 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use imirror_base::config::LoadedConfig;
 use imirror_common::privacy::redact_login;
 use imirror_content::family::{PackageManagerInfo, package_managers};
+use imirror_telemetry::status::Status;
+use imirror_web::endpoint::Endpoint;
 use imirror_web::setup;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::{UsageError, local_node_address, running_node_addresses, write_stdout};
+use super::control::{local_node_address, request_node_api};
+use super::output::write_stdout;
+use super::usage::UsageError;
 
 #[derive(Debug, Args)]
 pub(super) struct ClientConfigArgs {
@@ -151,4 +155,15 @@ fn normalise_node_address(text: &str) -> Result<String, String> {
         Ok(1..) if !host.is_empty() => Ok(format!("{host}:{port}")),
         _ => invalid("not a valid port"),
     }
+}
+
+/// Returns the node addresses to write into a client's configuration: that of the node on this machine, then those of
+/// its running peers, up to `CLIENT_SETUP_NODES_MAX` in all.
+pub(super) fn running_node_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
+    const CLIENT_SETUP_NODES_MAX: usize = 4;
+    let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())
+        .map_err(|error| error.context("specify a node with --node HOST:PORT"))?;
+    let alive = status.site.nodes.into_iter().filter(|node| node.state == "alive" && node.id != status.node.id);
+    let others = alive.map(|node| node.address).filter(|address| !address.is_empty());
+    Ok(std::iter::once(status.node.address).chain(others).take(CLIENT_SETUP_NODES_MAX).collect())
 }

@@ -26,9 +26,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::http_client::{self, NodeResponse};
+use super::output::write_stdout;
 use super::progress::ProgressDisplay;
 use super::screen::format_bytes;
-use super::write_stdout;
 use mirror::{Mirror, MirrorFile, UPLINK_MBIT_PER_SECOND};
 use nodes::{DemoNode, NODE_NAMES};
 

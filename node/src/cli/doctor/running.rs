@@ -18,8 +18,8 @@ const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn check_running_node(socket: &Path) -> (Vec<Finding>, Option<SiteStatus>) {
     let get = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_REQUEST_TIMEOUT));
     let fetch_status = || {
-        let status: Status = crate::cli::parse_node_response(get(Endpoint::Status.path())?)?;
-        let health: Health = crate::cli::parse_node_response(get(Endpoint::HealthReport.path())?)?;
+        let status: Status = control::parse_node_response(get(Endpoint::Status.path())?)?;
+        let health: Health = control::parse_node_response(get(Endpoint::HealthReport.path())?)?;
         anyhow::Ok((status, health))
     };
     match fetch_status() {

@@ -8,8 +8,8 @@ use imirror_telemetry::status::{Health, ParentProxyCheck, UplinkCheck};
 use imirror_web::endpoint::Endpoint;
 
 use super::{Finding, block_on_probe, failure_finding, ok_finding, start_upstream, warning_finding};
+use crate::cli::control::{self, parse_node_response};
 use crate::cli::install::parent_proxy::ProxyCandidate;
-use crate::cli::{control, parse_node_response};
 
 /// The node gives up sooner than this.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -26,8 +26,9 @@ use imirror_web::endpoint::Endpoint;
 use imirror_web::setup;
 use rustix::fs::Mode;
 
+use super::control::{self, request_node_api};
 use super::machine::{self, INSTALLED_BINARY_PATH, PackageManager, User, command_output, run_system_tool};
-use super::{apt_cacher_ng, control, doctor, readers, request_node_api, site, site_settings};
+use super::{apt_cacher_ng, doctor, readers, site, site_settings};
 use data_dirs::DataDir;
 use files::ReplacedFiles;
 pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically, write_secret_file};
@@ -196,7 +197,9 @@ fn install_under_root(
     flags: &CommandLineOverrides,
 ) -> anyhow::Result<String> {
     if options.join.is_some() && !options.workstation {
-        return Err(super::UsageError("--join can be combined with --root only for a --workstation".into()).into());
+        return Err(
+            super::usage::UsageError("--join can be combined with --root only for a --workstation".into()).into()
+        );
     }
     let saved = if options.installs_node() { settings::save_under_root(root, flags)? } else { String::new() };
     if options.workstation {
@@ -475,7 +478,7 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
         let next_step = "Add a machine:    sudo imirror site show";
         (loaded.config.address_for_own_machine().to_string(), next_step.to_owned())
     } else {
-        let address = super::local_node_address(loaded);
+        let address = control::local_node_address(loaded);
         let key = saved_token.as_ref().and_then(|token| imirror_cluster::site_keys::site_public_key(token).ok());
         let command = key.map_or("sudo imirror site show".into(), |key| setup::setup_command(&address, key));
         let mut next_step = format!("Set up a client:  {command}");
@@ -589,7 +592,7 @@ fn confirm_loss_of_site_token(socket: &Path, dirs: &[DataDir]) -> anyhow::Result
             .skip(1)
             .any(|node| node.state != "suspect" && (site.is_own_node_workstation() || !node.details.is_workstation))
     };
-    let situation = match status.and_then(super::parse_node_response::<Status>) {
+    let situation = match status.and_then(control::parse_node_response::<Status>) {
         Ok(status) if is_shared(&status.site) => return Ok(()),
         Ok(_) => "No other node with this token is running, so this node may have the only copy of the site's token.",
         Err(_) if !dirs.iter().any(|dir| dir.path.join("token").exists()) => return Ok(()),

@@ -14,9 +14,10 @@ use imirror_web::endpoint::Endpoint;
 
 use super::files::ReplacedFiles;
 use super::settings;
+use crate::cli::control::request_node_api;
 use crate::cli::machine::proxy::{MachineProxy, repository_servers};
 use crate::cli::machine::proxy_exceptions::MachineExceptions;
-use crate::cli::{detect, doctor, request_node_api};
+use crate::cli::{detect, doctor};
 
 pub(super) const PROXY_KEY: &str = "upstream.proxy";
 const DIRECT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);

@@ -15,8 +15,9 @@ use super::SERVICE_DIRS;
 use super::files::{ReplacedFiles, write_file_atomically};
 use super::parent_proxy::running_node_status;
 use crate::cli::machine::{SERVICE_USER, User};
+use crate::cli::output::sanitise_for_terminal;
 use crate::cli::screen::format_bytes;
-use crate::cli::{UsageError, sanitise_for_terminal};
+use crate::cli::usage::UsageError;
 
 /// `deploy/tmpfiles.d/imirror.conf` sets the group of this file in a disk image.
 const SETTINGS_PATH: &str = "/etc/imirror/conf.d/install.toml";

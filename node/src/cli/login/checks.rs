@@ -9,7 +9,8 @@ use imirror_base::config::{Config, Login};
 use imirror_content::Url;
 use imirror_proxy::logins::{BaseUrl, LoadedLogin, test_login};
 
-use crate::cli::{UsageError, machine};
+use crate::cli::machine;
+use crate::cli::usage::UsageError;
 
 /// The directories that `ProtectHome` and `PrivateTmp` hide from the service.
 const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];

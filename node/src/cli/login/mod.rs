@@ -23,10 +23,10 @@ use imirror_web::endpoint::Endpoint;
 use rustix::fs::Mode;
 use serde::Serialize;
 
-use super::{
-    OutputFormat, UsageError, control, install, parse_node_response, print_text_or_json, sanitise_for_terminal, site,
-    write_stdout,
-};
+use super::control::{self, parse_node_response};
+use super::output::{OutputFormat, print_text_or_json, sanitise_for_terminal, write_stdout};
+use super::usage::UsageError;
+use super::{install, site};
 
 /// Red Hat's `redhat.repo` lists all repositories of an account, and can exceed a megabyte.
 const INPUT_BYTES_MAX: usize = 8 << 20;

@@ -23,7 +23,8 @@ use imirror_web::endpoint::Endpoint;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use super::{UsageError, control};
+use super::control;
+use super::usage::UsageError;
 use draw::Theme;
 use model::{KeyAction, StatusSnapshot, ViewState};
 
@@ -171,10 +172,12 @@ fn start_status_poll(socket: &Path, span: ChartTimeSpan) -> JoinHandle<PollResul
     tasks::run_blocking("query the node", move || {
         let get = |path: &str| control::request_with_timeout(&socket, "GET", path, Some(STATUS_TIMEOUT));
         Ok(StatusSnapshot {
-            status: super::parse_node_response(get(Endpoint::Status.path())?)?,
-            health: super::parse_node_response(get(Endpoint::HealthReport.path())?)?,
+            status: control::parse_node_response(get(Endpoint::Status.path())?)?,
+            health: control::parse_node_response(get(Endpoint::HealthReport.path())?)?,
             span,
-            series: super::parse_node_response(get(&Endpoint::History.with_query(&format!("span={}", span.name())))?)?,
+            series: control::parse_node_response(
+                get(&Endpoint::History.with_query(&format!("span={}", span.name())))?,
+            )?,
         })
     })
 }

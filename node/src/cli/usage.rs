@@ -1,8 +1,14 @@
-//! Hints for common command-line mistakes: subcommands from other programs, and curly quotes.
+//! The usage error, and hints for common command-line mistakes: subcommands from other programs, and curly quotes.
+
+use std::io::{self, Write};
 
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue};
 use imirror_common::privacy::redact_login;
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct UsageError(pub(super) String);
 
 /// Subcommands that users know from other programs, each with a hint that names the imirror equivalent.
 const UNKNOWN_SUBCOMMAND_HINTS: [(&[&str], &str); 12] = [
@@ -65,8 +71,15 @@ pub(super) fn add_subcommand_hint(mut error: clap::Error) -> clap::Error {
     error
 }
 
+pub(super) fn print_curly_quote_hint() {
+    let arguments = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+    if let Some(hint) = curly_quote_hint(arguments) {
+        let _ = writeln!(io::stderr(), "imirror: {hint}");
+    }
+}
+
 /// Returns a hint to print after an error if one of the arguments contains curly quotes.
-pub(super) fn curly_quote_hint(mut arguments: impl Iterator<Item = String>) -> Option<String> {
+fn curly_quote_hint(mut arguments: impl Iterator<Item = String>) -> Option<String> {
     let argument = arguments.find(|argument| argument.contains(CURLY_QUOTES))?;
     let argument = redact_login(&argument);
     Some(format!("{argument} has curly quotes, which the shell does not treat as quotes. Use \" or ' instead."))
