@@ -13,7 +13,7 @@ use imirror_telemetry::status::ClientQuery;
 
 use super::output::OutputFormat;
 use super::usage::UsageError;
-use super::{client_config, help, install, login, offline, prefetch, readers, site, squid};
+use super::{client_config, help, install, login, offline, prefetch, readers, site_settings, squid};
 
 const HELP_FOOTER: &str = "\
 Exit codes:
@@ -175,7 +175,7 @@ pub(super) enum Command {
         #[arg(value_name = "TOKEN|-")]
         token: String,
         /// Contact this node of the site, even without multicast discovery, and copy the site's settings from it.
-        #[arg(long, value_name = "HOST:PORT", value_parser = site::resolve_node)]
+        #[arg(long, value_name = "HOST:PORT", value_parser = site_settings::resolve_node)]
         node: Option<SocketAddr>,
         /// Leave the current site without asking.
         #[arg(long, short)]
@@ -428,7 +428,7 @@ pub(super) enum SiteCommand {
     #[command(after_help = "Example:\n  sudo imirror site copy-settings 192.0.2.1:3142")]
     CopySettings {
         /// The server to copy from.
-        #[arg(value_name = "HOST:PORT", value_parser = site::resolve_node)]
+        #[arg(value_name = "HOST:PORT", value_parser = site_settings::resolve_node)]
         node: SocketAddr,
     },
     /// Stop signing node lists with the keys of earlier tokens.

@@ -1,17 +1,22 @@
 //! A blocking client for the running node's control socket. Each call makes one HTTP/1.1 request.
 
+use std::fs;
 use std::io::{self, BufReader, ErrorKind};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use imirror_base::config::LoadedConfig;
 use imirror_web::endpoint::Endpoint;
+use rustix::net::UCred;
+use rustix::net::sockopt::socket_peercred;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{http_client, install};
+use super::http_client;
+use super::machine::{User, invoking_user};
+use super::service::{SERVICE_AND_USER_DIR_PAIRS, SYSTEMD_UNIT_PATH};
 
 /// The Unix socket on which the node that runs as the systemd service accepts administrative commands.
 pub(super) const SERVICE_CONTROL_SOCKET: &str = "/run/imirror/control.sock";
@@ -20,7 +25,7 @@ pub(super) const SERVICE_CONTROL_SOCKET: &str = "/run/imirror/control.sock";
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{}",
-    self.message(Path::new(SERVICE_CONTROL_SOCKET).exists(), Path::new(install::SYSTEMD_UNIT_PATH).exists(), node_owner_if_caller_is_root())
+    self.message(Path::new(SERVICE_CONTROL_SOCKET).exists(), Path::new(SYSTEMD_UNIT_PATH).exists(), node_owner_if_caller_is_root())
 )]
 pub(super) struct NodeConnectionError {
     socket: String,
@@ -62,7 +67,33 @@ impl NodeConnectionError {
 
 /// If this command runs as root while an unprivileged user runs a node on this machine, returns that user's name.
 pub(super) fn node_owner_if_caller_is_root() -> Option<String> {
-    if rustix::process::geteuid().is_root() { install::takeover::unprivileged_node_owner() } else { None }
+    if rustix::process::geteuid().is_root() { unprivileged_node_owner() } else { None }
+}
+
+/// Returns the name of an unprivileged user whose node is running on this machine, if there is one.
+pub(super) fn unprivileged_node_owner() -> Option<String> {
+    let sessions = fs::read_dir("/run/user").into_iter().flatten().flatten();
+    let users = sessions.filter_map(|session| User::look_up(session.file_name().to_str()?));
+    // Besides the logged-in users in /run/user, check the user who ran sudo or doas. That user is missing from
+    // /run/user if there is no login session, as happens after `su`.
+    users
+        .chain(invoking_user())
+        .filter(|user| user.id != 0)
+        .find(|user| node_process_of_user(user).is_some())
+        .map(|user| user.name)
+}
+
+/// Returns the process ID and user ID of the node that `user` started manually, taken from the peer credentials of the
+/// node's control socket.
+pub(super) fn node_process_of_user(user: &User) -> Option<UCred> {
+    let sockets =
+        [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(SERVICE_AND_USER_DIR_PAIRS[0].1)];
+    let peers = sockets.into_iter().filter_map(|dir| socket_peer_credentials(&dir.join("control.sock")));
+    peers.into_iter().find(|peer| peer.uid.as_raw() == user.id)
+}
+
+pub(super) fn socket_peer_credentials(socket: &Path) -> Option<UCred> {
+    socket_peercred(UnixStream::connect(socket).ok()?).ok()
 }
 
 /// Sends an HTTP request without a body to the node's control socket, and returns the JSON response. There is no

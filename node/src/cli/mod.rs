@@ -22,6 +22,7 @@ mod progress;
 mod prompt;
 mod readers;
 mod screen;
+mod service;
 mod session;
 mod site;
 mod site_settings;

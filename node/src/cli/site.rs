@@ -2,7 +2,7 @@
 //! nodes that share this secret token.
 
 use std::io::{self, IsTerminal, Read, Write};
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
@@ -22,14 +22,14 @@ use imirror_web::setup;
 use serde::Serialize;
 
 use super::control::{self, request_node_api};
+use super::service::{
+    SERVICE_STATE_DIR, SYSTEMD_UNIT_PATH, node_restart_hint, node_start_command, write_file_atomically,
+};
 use super::usage::UsageError;
-use super::{install, prompt, site_settings};
+use super::{prompt, site_settings};
 
 /// The maximum number of bytes to read from standard input for a site token. A valid token is much shorter.
 const TOKEN_INPUT_BYTES_MAX: u64 = 4096;
-
-/// The state directory of the systemd service, in which the site token (the cluster's shared secret) is saved.
-const SERVICE_STATE_DIR: &str = "/var/lib/imirror";
 
 /// The output of `imirror site show` and `imirror site new`.
 #[derive(Debug, Serialize)]
@@ -257,11 +257,6 @@ pub(super) fn node_install_command(token: &str, node: &str, binary_info: &Binary
     format!("echo {token} | sh -c '{}' sh", steps.join("; "))
 }
 
-/// Parses the `HOST:PORT` of a node. IPv4 is preferred, because containers often publish their ports only there.
-pub(super) fn resolve_node(text: &str) -> io::Result<SocketAddr> {
-    text.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| io::Error::other("the host has no address"))
-}
-
 /// Parses a token from the command line, or from standard input if the argument is `-`. Returns the token that
 /// a node of this role may store.
 pub(super) fn read_token(text: &str, is_workstation: bool) -> anyhow::Result<Token> {
@@ -350,7 +345,7 @@ pub(super) fn join_site(
 ) -> anyhow::Result<String> {
     let token = read_token(text, loaded.config.is_workstation())?;
     confirm_change_of_site_or_role(&loaded.config, Some(&token), false, is_confirmed)?;
-    let settings = site_settings::copy_for_join(loaded, &token, node, install::write_file_atomically);
+    let settings = site_settings::copy_for_join(loaded, &token, node, write_file_atomically);
     let is_new = save_token_if_changed(loaded, &token)?;
     if loaded.config.is_workstation() {
         site_keys::discard_server_secrets(&loaded.config.state_dir)?;
@@ -373,23 +368,6 @@ pub(super) fn join_site(
     Ok(settings + &next_step)
 }
 
-/// Returns instructions for restarting the node that uses this configuration.
-pub(super) fn node_restart_hint(loaded: &LoadedConfig) -> &'static str {
-    if is_systemd_service_config(loaded) {
-        "sudo systemctl restart imirror"
-    } else {
-        "stop it with Ctrl-C and start it again"
-    }
-}
-
-fn node_start_command(loaded: &LoadedConfig) -> &'static str {
-    if is_systemd_service_config(loaded) { "sudo systemctl start imirror" } else { "imirror run" }
-}
-
-pub(super) fn is_systemd_service_config(loaded: &LoadedConfig) -> bool {
-    Path::new(install::SYSTEMD_UNIT_PATH).exists() && loaded.config.state_dir == Path::new(SERVICE_STATE_DIR)
-}
-
 /// Checks that the command is being run by the user who owns this machine's node.
 ///
 /// The check catches two mistakes: running the command without sudo on a machine with the system service, and running
@@ -407,7 +385,7 @@ pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()
     if !has_default_state_dir || has_own_node {
         return Ok(());
     }
-    let has_service = Path::new(install::SYSTEMD_UNIT_PATH).exists();
+    let has_service = Path::new(SYSTEMD_UNIT_PATH).exists();
     if loaded.config.state_dir != Path::new(SERVICE_STATE_DIR) {
         if has_service {
             bail!(

@@ -1,7 +1,7 @@
 //! Copies the site's settings to this machine, for a join and for `imirror site copy-settings`.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
@@ -12,10 +12,15 @@ use imirror_telemetry::text::quote_for_shell;
 
 use super::output::sanitise_for_terminal;
 use super::screen::truncate;
-use super::{install, site};
+use super::service;
 
 /// A repository can have hundreds of aliases, which would push the notes off the screen.
 const SHOWN_SETTING_WIDTH_MAX: usize = 150;
+
+/// Parses the `HOST:PORT` of a node. IPv4 is preferred, because containers often publish their ports only there.
+pub(super) fn resolve_node(text: &str) -> io::Result<SocketAddr> {
+    text.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| io::Error::other("the host has no address"))
+}
 
 /// Copies the settings if this server is new to the site of `token` or still lacks them, and returns a message for the
 /// user. A failure is not an error, because a machine may be prepared while its site is out of reach. It is recorded
@@ -35,7 +40,7 @@ pub(super) fn copy_for_join(
         return String::new();
     }
     let mut known_nodes = unfinished.iter().map(|record| &record.address).chain(&loaded.config.site.seeds);
-    let node = node.or_else(|| known_nodes.find_map(|node| site::resolve_node(node).ok()));
+    let node = node.or_else(|| known_nodes.find_map(|node| resolve_node(node).ok()));
     let copied = node.context("the command has no --node").and_then(|node| copy(loaded, token, node, &mut write));
     copied.unwrap_or_else(|error| {
         let record = CopyRecord { address: node.map(|it| it.to_string()).unwrap_or_default(), ..CopyRecord::default() };
@@ -60,8 +65,8 @@ pub(super) fn copy_on_request(loaded: &LoadedConfig, node: SocketAddr) -> anyhow
         .token
         .as_ref()
         .context("this machine has no site yet. Run `sudo imirror join TOKEN` first")?;
-    let report = copy(loaded, token, node, install::write_file_atomically).context("no settings were copied")?;
-    Ok(format!("{report}To apply any changes, restart the node: {}\n", site::node_restart_hint(loaded)))
+    let report = copy(loaded, token, node, service::write_file_atomically).context("no settings were copied")?;
+    Ok(format!("{report}To apply any changes, restart the node: {}\n", service::node_restart_hint(loaded)))
 }
 
 fn copy(

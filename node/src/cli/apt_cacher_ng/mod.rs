@@ -17,8 +17,8 @@ use anyhow::{Context, ensure};
 use imirror_base::os::net;
 use imirror_telemetry::text::{quote_for_shell, replace_control_characters};
 
-use super::install::write_file_atomically;
-use crate::cli::usage::UsageError;
+use super::service::write_file_atomically;
+use super::usage::UsageError;
 use conversion::Conversion;
 use settings::Settings;
 

@@ -25,7 +25,8 @@ use imirror_upstream::{ListenAddress, UpstreamComponents};
 use serde::Serialize;
 
 use super::screen::format_bytes;
-use super::{apt_cacher_ng, control, detect, install, readers, site};
+use super::service::SYSTEMD_UNIT_PATH;
+use super::{apt_cacher_ng, control, detect, readers, site};
 pub(super) use uplink::check_parent_proxy;
 
 /// The lowest open file limit that `imirror doctor` accepts without a note. This many descriptors cover the upstream
@@ -115,7 +116,7 @@ pub(super) fn run_checks_as_caller(loaded: &LoadedConfig) -> Vec<Finding> {
     let skipped = warning_finding("user", reason, "The checks of this machine were skipped.");
     let of_node = match readers::socket_for_read_only_command(Ok(config.socket.clone()), true) {
         Ok(socket) if UnixStream::connect(&socket).is_ok() => running::check_running_node(&socket).0,
-        _ if Path::new(install::SYSTEMD_UNIT_PATH).exists() && !is_running() => vec![stopped_service_finding()],
+        _ if Path::new(SYSTEMD_UNIT_PATH).exists() && !is_running() => vec![stopped_service_finding()],
         _ => Vec::new(),
     };
     std::iter::once(skipped).chain(of_node).collect()
@@ -128,7 +129,7 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     let servers = parse_name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     let unresponsive: Vec<String> = servers.iter().filter(|server| !responds_to_dns_query(server)).cloned().collect();
     let is_service =
-        Path::new(install::SYSTEMD_UNIT_PATH).exists() && config.socket == Path::new(control::SERVICE_CONTROL_SOCKET);
+        Path::new(SYSTEMD_UNIT_PATH).exists() && config.socket == Path::new(control::SERVICE_CONTROL_SOCKET);
     let dir = |subject, path| {
         let service_problem = if is_service { service::service_write_access_problem(subject, path) } else { None };
         service_problem.unwrap_or_else(|| check_dir_is_writable(subject, path))

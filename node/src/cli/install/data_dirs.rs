@@ -10,7 +10,7 @@ use imirror_base::config::Config;
 use imirror_base::os::data_dirs::DirectoryKind;
 use imirror_protocol::token::Token;
 
-use super::SERVICE_DIRS;
+use crate::cli::service::SERVICE_DIRS;
 
 /// A directory in which a node has files.
 pub(super) struct DataDir {

@@ -8,15 +8,11 @@ use clap::Command;
 use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use imirror_base::config;
-use imirror_base::os::files::{Durability, FileMode, replace_file};
 use imirror_web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
 use imirror_web::setup;
 
-use super::SERVICE_DIRS;
-use crate::cli::machine::{INSTALLED_BINARY_PATH, SERVICE_USER, User};
-
-pub(in crate::cli) const SYSTEMD_UNIT_PATH: &str = "/usr/lib/systemd/system/imirror.service";
+use crate::cli::machine::INSTALLED_BINARY_PATH;
+use crate::cli::service::{SYSTEMD_UNIT_PATH, write_file_atomically};
 
 /// The main configuration file. It is never overwritten, because the administrator may have edited it.
 const CONFIG_PATH: &str = "/etc/imirror/imirror.toml";
@@ -171,33 +167,6 @@ impl ReplacedFiles {
             None => remove_file_and_empty_parents(&path),
         })
     }
-}
-
-/// Replaces a file atomically by renaming a new one over it. Running processes keep using the old file.
-pub(in crate::cli) fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    fs::create_dir_all(dir)?;
-    replace_file(path, bytes, file_mode(path, bytes), Durability::Synced)
-}
-
-/// Like [`write_file_atomically`], for a file that only its owner and the service may read.
-pub(in crate::cli) fn write_secret_file(path: &Path, bytes: &[u8], is_for_service: bool) -> io::Result<()> {
-    fs::create_dir_all(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
-    let user = if is_for_service { User::look_up(SERVICE_USER) } else { None };
-    replace_file(path, bytes, user.map_or(FileMode::Private, |user| FileMode::ForGroup(user.group)), Durability::Synced)
-}
-
-/// Derives a file's permissions from its name and content, so that a rollback also restores them.
-fn file_mode(path: &Path, bytes: &[u8]) -> FileMode {
-    if ["usr/bin/imirror", "imirror-client/imirror", "sbin/imirror-setup"].iter().any(|name| path.ends_with(name)) {
-        return FileMode::Exact(0o755);
-    }
-    if path.extension().is_none_or(|it| it != "toml") || !config::contains_secret(&String::from_utf8_lossy(bytes)) {
-        return FileMode::Exact(0o644);
-    }
-    // If the service's user does not exist yet, `deploy/tmpfiles.d/imirror.conf` sets the group later.
-    let user = if path.starts_with(SERVICE_DIRS[0]) { User::look_up(SERVICE_USER) } else { None };
-    user.map_or(FileMode::Exact(0o640), |user| FileMode::ForGroup(user.group))
 }
 
 /// Removes a file if it exists, and then any parent directories that are empty, as package managers do.

@@ -7,7 +7,7 @@ mod files;
 mod interruption;
 pub(super) mod parent_proxy;
 mod settings;
-pub(super) mod takeover;
+mod takeover;
 mod workstation;
 
 use std::fs;
@@ -28,23 +28,18 @@ use rustix::fs::Mode;
 
 use super::control::{self, request_node_api};
 use super::machine::{self, INSTALLED_BINARY_PATH, PackageManager, User, command_output, run_system_tool};
+use super::service::{SERVICE_DIRS, SERVICE_UNIT_NAME, SYSTEMD_UNIT_PATH, load_as_service};
 use super::{apt_cacher_ng, doctor, readers, site, site_settings};
 use data_dirs::DataDir;
 use files::ReplacedFiles;
-pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically, write_secret_file};
 use interruption::InterruptionGuard;
-pub(super) use settings::load_as_service;
 use takeover::{ManuallyStartedNode, Takeover};
 
-const SERVICE_UNIT_NAME: &str = "imirror.service";
 const SOCKET_UNIT_NAME: &str = "imirror.socket";
 
 /// These polls outlast a second mDNS query, because a node responds at most once per second.
 const DISCOVERY_POLLS: usize = 6;
 const DISCOVERY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
-
-/// The service's configuration, state and cache directories.
-const SERVICE_DIRS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imirror"];
 
 #[derive(Debug, Args)]
 pub(super) struct InstallArgs {
@@ -52,7 +47,7 @@ pub(super) struct InstallArgs {
     #[arg(long, value_name = "TOKEN|-")]
     join: Option<String>,
     /// Contact this node of the site, even without multicast discovery, and copy the site's settings from it.
-    #[arg(long, value_name = "HOST:PORT", value_parser = site::resolve_node, requires = "join")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = site_settings::resolve_node, requires = "join")]
     node: Option<SocketAddr>,
     /// Share updates between desktops: serve only this machine, and set up its package managers.
     #[arg(long)]
@@ -439,20 +434,10 @@ fn ensure_listen_port_is_free(config: &Config, options: &InstallArgs) -> anyhow:
     let Some(problem) = doctor::check_listen_port(config, is_service_active()).describe_problem() else {
         return Ok(());
     };
-    match takeover::unprivileged_node_owner() {
+    match control::unprivileged_node_owner() {
         Some(user) => bail!("{problem} A node is already running as user {user}. {}", options.takeover_hint(&user)),
         None => bail!(problem),
     }
-}
-
-/// Restarts the service unless it is stopped. Returns whether it has done so.
-pub(super) fn restart_running_service() -> anyhow::Result<bool> {
-    if command_output("systemctl", &["is-active", SERVICE_UNIT_NAME]).is_none() {
-        return Ok(false);
-    }
-    // systemd refuses a sixth start within ten seconds, which a script with several logins can reach.
-    let _ = run_system_tool("systemctl", &["reset-failed", SERVICE_UNIT_NAME]);
-    run_system_tool("systemctl", &["restart", SERVICE_UNIT_NAME]).map(|()| true)
 }
 
 /// Returns whether the service or its socket unit is active. `systemctl is-active` succeeds if either one is.

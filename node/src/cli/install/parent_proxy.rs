@@ -17,7 +17,7 @@ use super::settings;
 use crate::cli::control::request_node_api;
 use crate::cli::machine::proxy::{MachineProxy, repository_servers};
 use crate::cli::machine::proxy_exceptions::MachineExceptions;
-use crate::cli::{detect, doctor};
+use crate::cli::{detect, doctor, service};
 
 pub(super) const PROXY_KEY: &str = "upstream.proxy";
 const DIRECT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -59,7 +59,7 @@ pub(super) fn adopt_from_machine(
     node: Option<SocketAddr>,
     replaced: &mut ReplacedFiles,
 ) -> anyhow::Result<String> {
-    let load = || settings::load_as_service(&CommandLineOverrides::default());
+    let load = || service::load_as_service(&CommandLineOverrides::default());
     let before = load()?;
     let report = adopt_proxy(&before, node, replaced)?;
     let is_proxy_new = is_given(flags) || before.config.upstream.proxy.is_none();
@@ -141,7 +141,7 @@ impl ProxyCandidate {
         MachineProxy::all().into_iter().find_map(|proxy| {
             let settings = vec![("--proxy".into(), PROXY_KEY.into(), proxy.full_url())];
             let flags = CommandLineOverrides { settings, ..CommandLineOverrides::default() };
-            let config = settings::load_as_service(&flags).ok()?.config;
+            let config = service::load_as_service(&flags).ok()?.config;
             let is_node = is_node_of_site(&config, joined) || detect::node_responds_to_health_check(&proxy.address());
             (!is_node).then_some(Self { proxy, flags, config })
         })

@@ -6,17 +6,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use imirror_base::config::{
-    self, CacheSize, CommandLineOverrides, Config, LoadedConfig, ProcessEnvironment, SavedSettings,
-};
+use imirror_base::config::{self, CacheSize, CommandLineOverrides, Config, SavedSettings};
 use imirror_base::os::disk;
 
-use super::SERVICE_DIRS;
-use super::files::{ReplacedFiles, write_file_atomically};
+use super::files::ReplacedFiles;
 use super::parent_proxy::running_node_status;
 use crate::cli::machine::{SERVICE_USER, User};
 use crate::cli::output::sanitise_for_terminal;
 use crate::cli::screen::format_bytes;
+use crate::cli::service::{SERVICE_DIRS, load_as_service, write_file_atomically};
 use crate::cli::usage::UsageError;
 
 /// `deploy/tmpfiles.d/imirror.conf` sets the group of this file in a disk image.
@@ -24,12 +22,6 @@ const SETTINGS_PATH: &str = "/etc/imirror/conf.d/install.toml";
 
 /// The systemd drop-in that lets the service write to directories other than its default ones.
 pub(super) const DIRECTORIES_DROP_IN_PATH: &str = "/etc/systemd/system/imirror.service.d/install.conf";
-
-/// Loads the configuration as the service would with `flags`. The service has none of this process's variables.
-pub(in crate::cli) fn load_as_service(flags: &CommandLineOverrides) -> anyhow::Result<LoadedConfig> {
-    let environment = ProcessEnvironment { variables: Default::default(), ..ProcessEnvironment::capture() };
-    Ok(config::load(flags, &environment)?)
-}
 
 /// Returns a warning for each variable that sets a key for this process, but would not reach the service.
 pub(super) fn unsaved_variable_warnings() -> String {

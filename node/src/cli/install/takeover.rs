@@ -3,7 +3,6 @@
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,16 +10,12 @@ use anyhow::{Context, bail};
 use imirror_base::os::data_dirs::DirectoryKind;
 use imirror_base::os::disk;
 use rustix::net::UCred;
-use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, kill_process};
 
-use crate::cli::machine::{self, User};
+use crate::cli::control::{node_process_of_user, socket_peer_credentials, unprivileged_node_owner};
+use crate::cli::machine::{self, User, invoking_user};
 use crate::cli::screen::format_bytes;
-
-/// The service's state and cache directories. Each is paired with the directory, relative to a user's home, that a
-/// manually started node uses for the same purpose.
-const SERVICE_AND_USER_DIR_PAIRS: [(&str, &str); 2] =
-    [("/var/lib/imirror", ".local/state/imirror"), ("/var/cache/imirror", ".cache/imirror")];
+use crate::cli::service::SERVICE_AND_USER_DIR_PAIRS;
 
 /// While the service takes over the data of a manually started node, the previous contents of the service's state and
 /// cache directories are kept in a subdirectory with this name, so that a failure can be rolled back.
@@ -29,37 +24,6 @@ const ROLLBACK_DIR_NAME: &str = ".before";
 /// How long to wait for a node to exit after SIGTERM. The node first gives its clients ten seconds to finish.
 const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const NODE_STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Returns the name of an unprivileged user whose node is running on this machine, if there is one.
-pub(in crate::cli) fn unprivileged_node_owner() -> Option<String> {
-    let sessions = fs::read_dir("/run/user").into_iter().flatten().flatten();
-    let users = sessions.filter_map(|session| User::look_up(session.file_name().to_str()?));
-    // Besides the logged-in users in /run/user, check the user who ran sudo or doas. That user is missing from
-    // /run/user if there is no login session, as happens after `su`.
-    users
-        .chain(invoking_user())
-        .filter(|user| user.id != 0)
-        .find(|user| node_process_of_user(user).is_some())
-        .map(|user| user.name)
-}
-
-/// Returns the user who ran this program through sudo or doas.
-fn invoking_user() -> Option<User> {
-    ["SUDO_USER", "DOAS_USER"].into_iter().find_map(|name| User::look_up(&std::env::var(name).ok()?))
-}
-
-/// Returns the process ID and user ID of the node that `user` started manually, taken from the peer credentials of the
-/// node's control socket.
-fn node_process_of_user(user: &User) -> Option<UCred> {
-    let sockets =
-        [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(SERVICE_AND_USER_DIR_PAIRS[0].1)];
-    let peers = sockets.into_iter().filter_map(|dir| socket_peer_credentials(&dir.join("control.sock")));
-    peers.into_iter().find(|peer| peer.uid.as_raw() == user.id)
-}
-
-fn socket_peer_credentials(socket: &Path) -> Option<UCred> {
-    socket_peercred(UnixStream::connect(socket).ok()?).ok()
-}
 
 /// Stops a node that root started manually, because such a node uses the same directories as the systemd service.
 pub(super) fn stop_node_started_by_root(socket: &Path) -> anyhow::Result<()> {

@@ -15,10 +15,11 @@ use imirror_common::hashing::sha256_hex;
 use imirror_protocol::token::Token;
 use imirror_web::setup;
 
-use super::files::{self, ReplacedFiles, write_file_atomically};
-use super::{InstallArgs, SERVICE_UNIT_NAME};
+use super::InstallArgs;
+use super::files::{self, ReplacedFiles};
 use crate::cli::client_config::embedded_setup_script;
 use crate::cli::machine::{SERVICE_USER, run_system_tool};
+use crate::cli::service::{SERVICE_UNIT_NAME, write_file_atomically};
 use crate::cli::site;
 
 const ROLE_FILE: &str = "etc/imirror/conf.d/workstation.toml";

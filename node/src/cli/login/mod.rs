@@ -25,8 +25,8 @@ use serde::Serialize;
 
 use super::control::{self, parse_node_response};
 use super::output::{OutputFormat, print_text_or_json, sanitise_for_terminal, write_stdout};
+use super::service;
 use super::usage::UsageError;
-use super::{install, site};
 
 /// Red Hat's `redhat.repo` lists all repositories of an account, and can exceed a megabyte.
 const INPUT_BYTES_MAX: usize = 8 << 20;
@@ -123,7 +123,7 @@ pub(super) fn dispatch(
 fn add(arguments: &AddArgs, loaded: &LoadedConfig, flags: CommandLineOverrides) -> anyhow::Result<String> {
     let AddArgs { name, clients, .. } = arguments;
     let paths = LoginPaths::find(name, loaded)?;
-    let is_service = site::is_systemd_service_config(loaded);
+    let is_service = service::is_systemd_service_config(loaded);
     let (config, login) = configure(arguments, &paths, flags, is_service).context("nothing was changed")?;
     let urls = read_urls().context("nothing was changed")?;
     let tested = check(arguments, &config, &login, &urls, is_service).context("nothing was changed")?;
@@ -157,7 +157,7 @@ fn configure(
         flags.settings.push(("--clients".into(), format!("logins.{name}.{key}"), value));
     }
     let loaded = if is_service {
-        install::load_as_service(&flags)?
+        service::load_as_service(&flags)?
     } else {
         config::load(&flags, &ProcessEnvironment::capture())?
     };
@@ -294,12 +294,12 @@ fn remove(name: &str, loaded: &LoadedConfig) -> anyhow::Result<String> {
 
 /// Restarts the service if it is running. Returns a message, which for any other node says how to restart it.
 fn restart_node(loaded: &LoadedConfig) -> anyhow::Result<String> {
-    if site::is_systemd_service_config(loaded)
-        && install::restart_running_service().context("the change is saved, but the service did not restart")?
+    if service::is_systemd_service_config(loaded)
+        && service::restart_running_service().context("the change is saved, but the service did not restart")?
     {
         return Ok("The service was restarted.\n".into());
     }
-    Ok(format!("To apply the change, restart the node: {}\n", site::node_restart_hint(loaded)))
+    Ok(format!("To apply the change, restart the node: {}\n", service::node_restart_hint(loaded)))
 }
 
 /// Hides a token in the path of a URL.
@@ -344,12 +344,12 @@ impl LoginPaths {
         // The service must be able to enter a new directory.
         rustix::process::umask(Mode::WGRP | Mode::WOTH);
         let earlier_urls = fs::read(&self.urls);
-        install::write_secret_file(&self.urls, urls.as_bytes(), is_service).with_context(|| failure(&self.urls))?;
+        service::write_secret_file(&self.urls, urls.as_bytes(), is_service).with_context(|| failure(&self.urls))?;
 
-        let written = install::write_file_atomically(&self.section, section.as_bytes());
+        let written = service::write_file_atomically(&self.section, section.as_bytes());
         if written.is_err() {
             match earlier_urls {
-                Ok(urls) => install::write_secret_file(&self.urls, &urls, is_service)?,
+                Ok(urls) => service::write_secret_file(&self.urls, &urls, is_service)?,
                 Err(_) => self.remove_urls()?,
             }
         }

@@ -109,6 +109,11 @@ impl User {
     }
 }
 
+/// Returns the user who ran this program through sudo or doas.
+pub(super) fn invoking_user() -> Option<User> {
+    ["SUDO_USER", "DOAS_USER"].into_iter().find_map(|name| User::look_up(&std::env::var(name).ok()?))
+}
+
 /// Returns whether the service's user is unable to read a file. Returns false if that cannot be tested, because the
 /// caller is not root or the user does not exist.
 pub(super) fn is_unreadable_for_service(file: &Path) -> bool {
