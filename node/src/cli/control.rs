@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use imirror_base::config::LoadedConfig;
+use imirror_base::config::{Config, LoadedConfig};
+use imirror_telemetry::status::Status;
 use imirror_web::endpoint::Endpoint;
 use rustix::net::UCred;
 use rustix::net::sockopt::socket_peercred;
@@ -168,6 +169,10 @@ pub(super) fn local_node_address(loaded: &LoadedConfig) -> String {
         listen if listen.ip().is_unspecified() => format!("localhost:{}", listen.port()),
         listen => listen.to_string(),
     })
+}
+
+pub(super) fn running_node_status(config: &Config) -> Option<Status> {
+    request_node_api(&config.socket, "GET", Endpoint::Status.path()).ok()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ mod mirrors;
 mod network;
 mod running;
 mod service;
-mod uplink;
+pub(super) mod uplink;
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
@@ -27,7 +27,6 @@ use serde::Serialize;
 use super::screen::format_bytes;
 use super::service::SYSTEMD_UNIT_PATH;
 use super::{apt_cacher_ng, control, detect, readers, site};
-pub(super) use uplink::check_parent_proxy;
 
 /// The lowest open file limit that `imirror doctor` accepts without a note. This many descriptors cover the upstream
 /// connections and the files being served, with some headroom.
@@ -427,7 +426,7 @@ fn start_upstream(config: &Config) -> UpstreamComponents {
     UpstreamComponents::start(&config.upstream, listen_address, Clock::system(), AccessRules::new(config), None)
 }
 
-pub(super) fn block_on_probe<T>(probe: impl Future<Output = T>) -> Result<T, String> {
+fn block_on_probe<T>(probe: impl Future<Output = T>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let result = runtime.block_on(probe);
@@ -457,7 +456,7 @@ fn check_udp_buffers(limit: Option<u64>) -> Finding {
 
 /// Returns the addresses of other nodes: those in `[site] seeds`, followed by those of earlier peers, which the node
 /// has saved in the file `peers` in its state directory.
-pub(super) fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
+fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
     let saved_peers = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
     let addresses = config.site.seeds.iter().map(String::as_str).chain(saved_peers.lines());
     addresses.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(UDP_PROBED_NODES_MAX).collect()

@@ -1,18 +1,34 @@
-//! Checks the route to upstream. A running node makes the requests itself, with its own settings and permissions.
+//! Checks the route to upstream, and whether it needs this machine's proxy. A running node makes the test requests
+//! itself, with its own settings and permissions.
 
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use imirror_base::config::Config;
+use futures_util::future::join_all;
+use imirror_base::config::{CommandLineOverrides, Config, no_proxy};
+use imirror_base::os::net;
 use imirror_content::Url;
 use imirror_telemetry::status::{Health, ParentProxyCheck, UplinkCheck};
+use imirror_telemetry::text::quote_for_shell;
 use imirror_web::endpoint::Endpoint;
 
-use super::{Finding, block_on_probe, failure_finding, ok_finding, start_upstream, warning_finding};
+use super::{
+    Finding, block_on_probe, failure_finding, known_node_addresses, ok_finding, start_upstream, warning_finding,
+};
 use crate::cli::control::{self, parse_node_response};
-use crate::cli::install::parent_proxy::ProxyCandidate;
+use crate::cli::detect;
+use crate::cli::machine::proxy::{MachineProxy, repository_servers};
+use crate::cli::machine::proxy_exceptions::MachineExceptions;
+use crate::cli::service::load_as_service;
 
 /// The node gives up sooner than this.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(in crate::cli) const PROXY_KEY: &str = "upstream.proxy";
+const DIRECT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The nodes that this machine uses as a client.
+const CLIENT_NODE_LIST: &str = "/usr/local/lib/imirror/nodes";
 
 pub(super) fn check_uplink(config: &Config, is_service: bool) -> Vec<Finding> {
     let path = Endpoint::CheckUplink.path();
@@ -86,6 +102,71 @@ fn uplink_findings(UplinkCheck { proxy, download }: UplinkCheck, has_uplink: boo
     };
     let is_proxy_broken = proxy.describe_problem().is_some() && download.describe_problem().is_none();
     if is_proxy_broken { vec![proxy] } else { vec![proxy, download] }
+}
+
+/// One of this machine's proxies that could be the service's parent.
+pub(in crate::cli) struct ProxyCandidate {
+    pub(in crate::cli) proxy: MachineProxy,
+    /// The setting that selects the proxy.
+    pub(in crate::cli) flags: CommandLineOverrides,
+    /// The service's configuration with that setting.
+    pub(in crate::cli) config: Config,
+}
+
+impl ProxyCandidate {
+    /// Returns the first of this machine's proxies that is not a node, such as `joined`.
+    pub(in crate::cli) fn find(joined: Option<SocketAddr>) -> Option<Self> {
+        MachineProxy::all().into_iter().find_map(|proxy| {
+            let settings = vec![("--proxy".into(), PROXY_KEY.into(), proxy.full_url())];
+            let flags = CommandLineOverrides { settings, ..CommandLineOverrides::default() };
+            let config = load_as_service(&flags).ok()?.config;
+            let is_node = is_node_of_site(&config, joined) || detect::node_responds_to_health_check(&proxy.address());
+            (!is_node).then_some(Self { proxy, flags, config })
+        })
+    }
+
+    /// Returns the servers of this machine's repositories, except those that bypass the proxy.
+    pub(in crate::cli) fn servers(&self) -> Vec<Url> {
+        let upstream = &self.config.upstream;
+        let mut exceptions = upstream.proxy.as_ref().map(MachineExceptions::read).unwrap_or_default().valid;
+        exceptions.extend_from_slice(&upstream.no_proxy);
+        repository_servers().into_iter().filter(|url| !no_proxy::bypasses_parent(&exceptions, url.host())).collect()
+    }
+
+    pub(in crate::cli) fn is_needed(&self) -> bool {
+        lacks_direct_route(&self.servers())
+    }
+
+    pub(in crate::cli) fn describe(&self) -> String {
+        format!("{} has the proxy {}", self.proxy.source, self.proxy.address())
+    }
+
+    pub(in crate::cli) fn advice(&self) -> String {
+        let url = quote_for_shell(&self.proxy.url_for_display());
+        format!("If the node needs that proxy, run: sudo imirror install --proxy {url}")
+    }
+}
+
+/// Returns whether the parent proxy in `config` is this node, or a node that this machine knows, even if it is down.
+pub(in crate::cli) fn is_node_of_site(config: &Config, joined: Option<SocketAddr>) -> bool {
+    let Some(proxy) = &config.upstream.proxy else { return false };
+    let clients_nodes = std::fs::read_to_string(CLIENT_NODE_LIST).unwrap_or_default();
+    let clients_nodes = clients_nodes.split_whitespace().filter_map(|node| node.to_socket_addrs().ok()).flatten();
+    let nodes: Vec<_> = known_node_addresses(config).into_iter().chain(joined).chain(clients_nodes).collect();
+    let own = [Some(config.listen), config.central_proxy.listen];
+    (proxy.host.as_str(), proxy.port).to_socket_addrs().into_iter().flatten().any(|address| {
+        nodes.contains(&address) || own.iter().flatten().any(|listen| net::reaches_listener(address, *listen))
+    })
+}
+
+/// Returns whether there are `servers`, and this machine can connect to none of them without a proxy.
+fn lacks_direct_route(servers: &[Url]) -> bool {
+    let connect = async |url: &Url| {
+        let connection = tokio::net::TcpStream::connect((url.host(), url.port()));
+        matches!(tokio::time::timeout(DIRECT_CONNECTION_TIMEOUT, connection).await, Ok(Ok(_)))
+    };
+    let results = block_on_probe(async { join_all(servers.iter().map(connect)).await }).unwrap_or_default();
+    !results.is_empty() && !results.contains(&true)
 }
 
 #[cfg(test)]

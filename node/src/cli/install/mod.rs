@@ -5,7 +5,7 @@ mod config_dir;
 mod data_dirs;
 mod files;
 mod interruption;
-pub(super) mod parent_proxy;
+mod parent_proxy;
 mod settings;
 mod takeover;
 mod workstation;
@@ -27,6 +27,7 @@ use imirror_web::setup;
 use rustix::fs::Mode;
 
 use super::control::{self, request_node_api};
+use super::doctor::uplink::PROXY_KEY;
 use super::machine::{self, INSTALLED_BINARY_PATH, PackageManager, User, command_output, run_system_tool};
 use super::service::{SERVICE_DIRS, SERVICE_UNIT_NAME, SYSTEMD_UNIT_PATH, load_as_service};
 use super::{apt_cacher_ng, doctor, readers, site, site_settings};
@@ -274,8 +275,8 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
             report += &site_settings::copy_for_join(&load()?, token, options.node, write);
         }
         report += &parent_proxy::adopt_from_machine(flags, options.node, &mut replaced)?;
-        if load()?.sources.is_set_by_administrator(parent_proxy::PROXY_KEY) {
-            report = report.replace(&(SettingsCopy::manual_setting_note(parent_proxy::PROXY_KEY) + "\n"), "");
+        if load()?.sources.is_set_by_administrator(PROXY_KEY) {
+            report = report.replace(&(SettingsCopy::manual_setting_note(PROXY_KEY) + "\n"), "");
         }
         interruption.check()?;
         // Decide on a restart before installing the binaries for other architectures. The node reads those binaries
@@ -449,7 +450,7 @@ fn is_service_active() -> bool {
 fn wait_for_other_nodes(config: &Config) {
     let has_found_node = |status: Status| status.has_peers() || !status.site.neighbours.is_empty();
     for _ in 0..DISCOVERY_POLLS {
-        if parent_proxy::running_node_status(config).is_none_or(has_found_node) {
+        if control::running_node_status(config).is_none_or(has_found_node) {
             return;
         }
         std::thread::sleep(DISCOVERY_POLL_INTERVAL);

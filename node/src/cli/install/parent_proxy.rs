@@ -1,29 +1,19 @@
 //! Chooses and tests the parent proxy of the service that is being installed.
 
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::time::Duration;
+use std::net::SocketAddr;
 
 use anyhow::bail;
-use futures_util::future::join_all;
 use imirror_base::config::{CommandLineOverrides, Config, LoadedConfig, no_proxy};
-use imirror_base::os::net;
-use imirror_content::Url;
-use imirror_telemetry::status::{ParentProxyCheck, Status};
+use imirror_telemetry::status::ParentProxyCheck;
 use imirror_telemetry::text::quote_for_shell;
-use imirror_web::endpoint::Endpoint;
 
 use super::files::ReplacedFiles;
 use super::settings;
-use crate::cli::control::request_node_api;
-use crate::cli::machine::proxy::{MachineProxy, repository_servers};
+use crate::cli::control::running_node_status;
+use crate::cli::doctor::uplink::{PROXY_KEY, ProxyCandidate, check_parent_proxy, is_node_of_site};
+use crate::cli::machine::proxy::repository_servers;
 use crate::cli::machine::proxy_exceptions::MachineExceptions;
-use crate::cli::{detect, doctor, service};
-
-pub(super) const PROXY_KEY: &str = "upstream.proxy";
-const DIRECT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The nodes that this machine uses as a client.
-const CLIENT_NODE_LIST: &str = "/usr/local/lib/imirror/nodes";
+use crate::cli::service;
 
 /// Tests the parent proxy if `flags` names one. `planned` is the configuration with those flags, and `node` is the node
 /// through which this machine joins.
@@ -43,7 +33,7 @@ pub(super) fn check_given(
             "nothing was changed, because the proxy is a node of this site. Specify a proxy that has internet access."
         );
     }
-    if let ParentProxyCheck::Failed(reason) = doctor::check_parent_proxy(planned, repository_servers()) {
+    if let ParentProxyCheck::Failed(reason) = check_parent_proxy(planned, repository_servers()) {
         bail!("nothing was changed, because the proxy does not work: {reason}");
     }
     Ok(())
@@ -117,80 +107,11 @@ fn adopt_proxy(
         return Ok(String::new());
     }
     let is_accepted =
-        || matches!(doctor::check_parent_proxy(&candidate.config, candidate.servers()), ParentProxyCheck::Accepted(_));
+        || matches!(check_parent_proxy(&candidate.config, candidate.servers()), ParentProxyCheck::Accepted(_));
     if candidate.is_needed() && is_accepted() {
         let source = &candidate.proxy.source;
         let saved = settings::save(&candidate.flags, replaced)?;
         return Ok(format!("This machine reaches its repositories only through the proxy of {source}.\n{saved}"));
     }
     Ok(format!("The node connects directly, although {}. {}\n", candidate.describe(), candidate.advice()))
-}
-
-/// One of this machine's proxies that could be the service's parent.
-pub(in crate::cli) struct ProxyCandidate {
-    proxy: MachineProxy,
-    /// The setting that selects the proxy.
-    flags: CommandLineOverrides,
-    /// The service's configuration with that setting.
-    config: Config,
-}
-
-impl ProxyCandidate {
-    /// Returns the first of this machine's proxies that is not a node, such as `joined`.
-    pub(in crate::cli) fn find(joined: Option<SocketAddr>) -> Option<Self> {
-        MachineProxy::all().into_iter().find_map(|proxy| {
-            let settings = vec![("--proxy".into(), PROXY_KEY.into(), proxy.full_url())];
-            let flags = CommandLineOverrides { settings, ..CommandLineOverrides::default() };
-            let config = service::load_as_service(&flags).ok()?.config;
-            let is_node = is_node_of_site(&config, joined) || detect::node_responds_to_health_check(&proxy.address());
-            (!is_node).then_some(Self { proxy, flags, config })
-        })
-    }
-
-    /// Returns the servers of this machine's repositories, except those that bypass the proxy.
-    fn servers(&self) -> Vec<Url> {
-        let upstream = &self.config.upstream;
-        let mut exceptions = upstream.proxy.as_ref().map(MachineExceptions::read).unwrap_or_default().valid;
-        exceptions.extend_from_slice(&upstream.no_proxy);
-        repository_servers().into_iter().filter(|url| !no_proxy::bypasses_parent(&exceptions, url.host())).collect()
-    }
-
-    pub(in crate::cli) fn is_needed(&self) -> bool {
-        lacks_direct_route(&self.servers())
-    }
-
-    pub(in crate::cli) fn describe(&self) -> String {
-        format!("{} has the proxy {}", self.proxy.source, self.proxy.address())
-    }
-
-    pub(in crate::cli) fn advice(&self) -> String {
-        let url = quote_for_shell(&self.proxy.url_for_display());
-        format!("If the node needs that proxy, run: sudo imirror install --proxy {url}")
-    }
-}
-
-pub(super) fn running_node_status(config: &Config) -> Option<Status> {
-    request_node_api(&config.socket, "GET", Endpoint::Status.path()).ok()
-}
-
-/// Returns whether the parent proxy in `config` is this node, or a node that this machine knows, even if it is down.
-fn is_node_of_site(config: &Config, joined: Option<SocketAddr>) -> bool {
-    let Some(proxy) = &config.upstream.proxy else { return false };
-    let clients_nodes = std::fs::read_to_string(CLIENT_NODE_LIST).unwrap_or_default();
-    let clients_nodes = clients_nodes.split_whitespace().filter_map(|node| node.to_socket_addrs().ok()).flatten();
-    let nodes: Vec<_> = doctor::known_node_addresses(config).into_iter().chain(joined).chain(clients_nodes).collect();
-    let own = [Some(config.listen), config.central_proxy.listen];
-    (proxy.host.as_str(), proxy.port).to_socket_addrs().into_iter().flatten().any(|address| {
-        nodes.contains(&address) || own.iter().flatten().any(|listen| net::reaches_listener(address, *listen))
-    })
-}
-
-/// Returns whether there are `servers`, and this machine can connect to none of them without a proxy.
-fn lacks_direct_route(servers: &[Url]) -> bool {
-    let connect = async |url: &Url| {
-        let connection = tokio::net::TcpStream::connect((url.host(), url.port()));
-        matches!(tokio::time::timeout(DIRECT_CONNECTION_TIMEOUT, connection).await, Ok(Ok(_)))
-    };
-    let results = doctor::block_on_probe(async { join_all(servers.iter().map(connect)).await }).unwrap_or_default();
-    !results.is_empty() && !results.contains(&true)
 }

@@ -10,7 +10,7 @@ use imirror_base::config::{self, CacheSize, CommandLineOverrides, Config, SavedS
 use imirror_base::os::disk;
 
 use super::files::ReplacedFiles;
-use super::parent_proxy::running_node_status;
+use crate::cli::control::running_node_status;
 use crate::cli::machine::{SERVICE_USER, User};
 use crate::cli::output::sanitise_for_terminal;
 use crate::cli::screen::format_bytes;
