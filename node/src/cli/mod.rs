@@ -1,5 +1,9 @@
 //! The command line. `imirror run` starts the node. The other subcommands either talk to a running node over its
 //! control socket or work without one.
+//!
+//! A module imports only from earlier ones in this order: helpers such as `output`, `usage` and `machine`, then
+//! `service`, `control`, the subcommands, `arguments`, `unused_options` and this file. Among the subcommands, `doctor`
+//! comes after `site`, and `install` is last.
 
 mod apt_cacher_ng;
 mod arguments;
