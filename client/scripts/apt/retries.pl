@@ -10,6 +10,7 @@ my $TRANSPORT_DELAYS = 'without';
 
 # An attempt that has taken this many seconds has outlasted apt's default delays, and is not repeated. Each repetition
 # would wait for the same timeouts.
+# After such an attempt, or with several mirrors, apt can get an old copy despite a brief failure.
 my $BRIEF_FAILURE_MAX = 7;
 
 # When the attempt for each URL of top-level metadata began, and how often each URL has had a transient error.

@@ -203,6 +203,7 @@ limit_old_copies() {
 port_spellings=' ' next_zeros='' names_run=''
 # Appends a `Server` line. pacman skips a HOST:PORT after three errors, so that one mirror's errors would end the use of
 # the node for all. The node's port is therefore spelled with another number of zeros for each mirror.
+# A dead first mirror can still make pacman skip the next one, if that lacks a repository whose old copy is used.
 # Reads $node, $mirror, $position, $names_run and the variables of `refreshes_without_timeout`.
 # Sets $server_lines, $port_spellings, $next_zeros.
 add_server() { # KIND URL

@@ -6,6 +6,8 @@
 #   direct    a mirror that has no `live` entry
 #   kept      the node's latest copy from any of these mirrors, which may be old
 # Metadata thus follows the order of the mirrors, while a package is first sought on the node under all of them.
+# If the node loses power during a command, pacman can lack a signature, and without a relay dnf and zypper wait for
+# minutes. The next command works.
 
 # The number of mirrors that get a `live` entry. apt/mirror_lists.pl has the same limit.
 LIVE_ENTRIES_MAX=8

@@ -167,6 +167,7 @@ resolve_with_node() {
 # Uses the repository's own mirrors, although none is known to work. Before version 17.29, libzypp takes a `plugin:`
 # URL whose server fails for an empty directory, replaces its metadata with nothing, and reports success. Such a libzypp
 # therefore gets only a tested mirror, or else continues with the repository's own URLs.
+# If no mirror is found after a 404, its refresh still succeeds; `/usr/bin/zypper refresh` shows the error.
 # Reads $mirrors, $url, $node. Sets $results, $metadata_path, $run_id.
 resolve_to_upstream() {
   if has_old_libzypp; then

@@ -48,6 +48,7 @@ has_no_settings() { # ROOT
 
 # Succeeds for subcommands that only read or refresh repositories. Subcommands that edit repositories, and `zypper
 # shell`, need the original .repo files.
+# Each switch between the copies and the originals makes libzypp rebuild its cache for every repository.
 # Reads $command, $needs_originals.
 can_use_copies() {
   case $needs_originals$command in

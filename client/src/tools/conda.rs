@@ -143,6 +143,7 @@ impl Tool for Pixi {
         let host = require_plain_host_name(&host)?;
 
         let mut plan = ToolSetupPlan::default();
+        // These entries override a user's mirror of the whole host. Such a user must configure it for each channel.
         let mirrors = PUBLIC_CHANNELS.map(|name| {
             let channel = format!("{host}/{name}");
             format!("\"https://{channel}\" = [\"http://{PROXY_ADDRESS}/conda/{channel}\", \"https://{channel}\"]\n")

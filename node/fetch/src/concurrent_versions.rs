@@ -4,6 +4,9 @@
 //! The mirrors share the file's cache key and its stored copy, but a client joins only a download from its own mirror.
 //! The download of the newest version has the cache key. Any other is *set aside*: it is not cached, and serves the
 //! clients of its mirror under a key of its own.
+//!
+//! Hooks that refresh at the same moment thus share a new pacman database only on one node, and only if the mirror
+//! sends them the same `ETag` or date. The database otherwise crosses the uplink for each node, or for each client.
 
 use std::sync::Arc;
 

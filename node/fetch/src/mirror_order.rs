@@ -5,6 +5,7 @@
 //!
 //! For any other file without a digest, the client's own mirror decides, unless it fails, lacks the file or is silent.
 //! The order of `upstreams` applies to files with a digest, to `aliases` and to `/NAME/`.
+//! If the first of those mirrors is silent for a few seconds, the next one decides the version, even if it lags.
 
 use std::sync::Arc;
 use std::time::Duration;

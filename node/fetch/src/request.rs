@@ -263,6 +263,9 @@ impl FetchRequest {
 
     /// Returns whether the fetch waits for `mirror` as long as a client does. It times out instead if the node may then be
     /// able to serve a cached copy, or to send the client to one with a 404 for an optional file.
+    ///
+    /// Until a silent mirror counts as down, a `Release.gpg` that only a peer has therefore takes 30 seconds, and apt
+    /// can time out once.
     pub(super) fn waits_as_long_as_clients(&self, mirror: &Url) -> bool {
         let may_have_fallback = self.cached.is_some() || root::fallback_metadata_url(&self.url).is_some();
         matches!(self.caching, CachingPolicy::Repository { .. }) && self.sources.contains(mirror) && !may_have_fallback

@@ -33,6 +33,8 @@ use super::stale_metadata::is_unconfirmed;
 
 /// How long a mirror may be silent before a request for its top-level metadata is redirected. pacman gives up after ten
 /// seconds, and would then skip a mirror that is silent only for the node.
+/// A client that reaches the mirror only through the node then uses its next mirror or an old copy. So does dnf if its
+/// `timeout` is shorter than this time.
 const SILENCE_BEFORE_REDIRECT: Duration = Duration::from_secs(8);
 
 /// The longest wait for pacman's metadata. The node can need more than pacman's ten seconds although the mirror is not

@@ -340,6 +340,7 @@ impl ClientService {
                 let variables = setup::SetupScriptVariables { nodes, source: own_address, other_ports, key };
                 setup::serve_setup_script(Some(variables)).await
             }
+            // A client identifies itself with `?TOKEN` if the `machine` field of `/-/nodes` is not its own ID.
             Endpoint::Machine => {
                 let token = target.query.filter(|token| !token.is_empty());
                 let token = token.ok_or_else(|| Fault::bad_request("the query string must be a machine token"))?;
@@ -348,15 +349,20 @@ impl ClientService {
                 self.telemetry.record_machine(self.clock.now(), client.address, machine_id_of_token(token), name);
                 text_response(StatusCode::OK, "text/plain", "")
             }
+            // The setup script reports with `?cached=N&REASON=N` how many repositories are cached, and how many bypass
+            // the cache. Any program at that address can replace the report, so it is only for display and for a
+            // metric.
             Endpoint::SetupReport => {
                 let report = RepositoryReport::parse(target.query.unwrap_or_default(), self.clock.now())?;
                 self.telemetry.record_repository_report(client.address, report);
                 text_response(StatusCode::OK, "text/plain", "")
             }
+            // `/-/tunnels/HOST` tells the setup whether this client would get a tunnel to port 443 of HOST.
             Endpoint::Tunnels => match self.routes.check_https_tunnel(client.address, target.subpath()).await {
                 Ok(()) => text_response(StatusCode::OK, "text/plain", ""),
                 Err(refusal) => text_response(StatusCode::FORBIDDEN, "text/plain", format!("{refusal}\n")),
             },
+            // `/-/resolves/HOST?ADDRESS,…` tells a client whether the node resolves HOST to the client's own addresses.
             Endpoint::Resolves => {
                 let access = AccessRequest::for_server(
                     Some(client.address),

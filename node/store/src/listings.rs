@@ -2,6 +2,9 @@
 //!
 //! A copy from a peer can arrive before the index that lists it. The store therefore queues the latest such copies in
 //! memory, and checks them again whenever metadata has been parsed.
+//!
+//! A package that its repository has replaced just before a drain is listed by none of the receiving peer's indexes.
+//! That peer can therefore evict current packages before the replaced one.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::Ordering;

@@ -39,6 +39,7 @@ impl Store {
     }
 
     /// Removes the private files that match `is_selected`, and returns their number.
+    /// A download that is still running is not affected, and is cached when it ends.
     pub async fn remove_private_files(
         &self,
         is_selected: impl Fn(&CacheEntry) -> bool + Send + 'static,

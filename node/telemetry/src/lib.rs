@@ -315,6 +315,8 @@ impl Telemetry {
     }
 
     /// Records that the machine with this ID now has the address `client`. The ID is used only for display.
+    /// Requests count for the machine that last identified itself from their address, so the statistics of machines
+    /// behind one NAT address are approximate.
     pub fn record_machine(&self, now: Timestamp, client: IpAddr, machine_id: String, host_name: Option<String>) {
         self.savings.record_machine(now, client, machine_id, host_name);
     }

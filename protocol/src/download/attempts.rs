@@ -17,6 +17,7 @@
 //!    While an older one is open, the error counts only for the client whose URL was requested, as it would without a node.
 //!    That client waits for the older attempt. If that is unanswered and nobody else waits, a last attempt replaces it.
 //!    If the error is that a file with a digest is missing, that client gets it at once instead.
+//!    While the first request hangs, the joined clients thus get their 404 one at a time.
 //!
 //! [`Attempts::decide`] applies these rules both before the response and within its body.
 

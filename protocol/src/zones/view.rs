@@ -142,6 +142,8 @@ impl ZoneTopology {
     ///
     /// Parent zones cannot form a loop: a hub is chosen only if it has no parent, and any other parent has a higher
     /// rate than its child.
+    /// A download therefore passes through at most one hub, and is not relayed along a chain of zones unless their
+    /// uplinks are successively faster.
     fn choose_parent_zone(&self) -> Option<String> {
         let own_reach = self.own_reach();
         let own_rate = self.own.upstream_rate;

@@ -16,6 +16,10 @@ use crate::family::{ContentClass, Family, UrlClassification, belongs_to_one_vers
 
 /// How long upstream may be silent before a client gets a recorded status or a peer's headers. Gradle gives up after 30
 /// seconds.
+///
+/// While upstream is silent, each recorded status takes this time and a probe of three seconds, until the host counts
+/// as down after about a minute. The delay stays if a reverse proxy in front of the silent repository still responds
+/// for `/`.
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(10);
 
 const OWN_PARAMETER: &str = "imirror-entry=";

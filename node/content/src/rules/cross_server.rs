@@ -14,6 +14,7 @@ use crate::{Digest, Url, is_same_origin};
 
 /// Returns the status and headers with which a file that was obtained for `obtained_for` is served or cached under
 /// `requested`. The result has no headers if the two URLs name different servers.
+/// A package from another mirror thus has no `Last-Modified`, and `reposync --remote-time` cannot set its date.
 pub fn head_for_url<'a>(
     head: &'a CachedResponseHead,
     obtained_for: &Url,

@@ -4,6 +4,9 @@
 //! Maven deployment would upload it again, and erase the newer versions. **Such a request therefore gets the error that a
 //! direct client gets, unless no other mirror is likely to work, or the administrator has ruled the harm out.** A hook
 //! asks for a stale copy by its URL instead.
+//!
+//! During an outage, dnf or zypper without a hook can miss the files that the node has cached from a later mirror in
+//! the client's list.
 
 use std::time::Duration;
 

@@ -45,6 +45,10 @@ pub(super) struct VersionCheck {
     /// The length that the file must have, if it is known.
     pub(super) total: Option<u64>,
     /// Whether the digest, if there is one, will be checked. Otherwise the validators must identify the version.
+    ///
+    /// If a download begins with another build of the same size and the listed build completes it, the cached file has
+    /// the listed bytes but the other build's validators. A client that resumes the other build with `If-Range` then
+    /// gets the rest of the listed one. If the mixed bytes do not match the digest, the responses are aborted.
     pub(super) relies_on_digest: bool,
     /// Whether an older response from the same mirror is still open. A digest would expose another version only after it
     /// had spoiled that response.

@@ -5,6 +5,9 @@
 //! files that clients have, and in the current metadata, which yields the files that they will have after an upgrade.
 //! The difference includes a renamed kernel, a new dependency, a library with a new soname, and an update of a library
 //! that came with the clients' disk image.
+//!
+//! Popular packages are found by name. If such a package has been renamed and nothing depends on the new name, it is
+//! prefetched only if `prepopulate` names it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

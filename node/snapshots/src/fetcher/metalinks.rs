@@ -1,4 +1,7 @@
 //! Chooses the version of `repomd.xml` for a repository whose metalink lists the valid versions.
+//!
+//! If the metalink lists a lagging mirror, simultaneous dnf clients without a hook that use different nodes can cause
+//! two downloads of a package.
 
 use std::sync::Arc;
 

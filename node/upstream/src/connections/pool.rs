@@ -1,5 +1,8 @@
 //! The pool of idle HTTP/1.1 connections. Nothing polls an idle connection, so it is checked when it is taken from the
 //! pool.
+//!
+//! That check cannot detect a connection that a load balancer has silently stopped forwarding. A download on such a
+//! connection hangs, and its retry works.
 
 use std::sync::Arc;
 use std::time::Duration;

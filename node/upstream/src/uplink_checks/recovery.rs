@@ -16,6 +16,7 @@ use crate::request::{Request, Sender};
 
 /// The interval between probes of an unreachable host starts at `DOWN_HOST_PROBE_INTERVAL_MIN` and doubles up to
 /// `DOWN_HOST_PROBE_INTERVAL_MAX`.
+/// Until the next probe, a client without a hook can get old metadata or 502 although the outage has ended.
 const DOWN_HOST_PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const DOWN_HOST_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 

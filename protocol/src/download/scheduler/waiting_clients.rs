@@ -2,6 +2,9 @@
 //!
 //! A relay pauses whenever its source does, and the head of its chain then makes the second attempt. A follower therefore
 //! waits much longer, unless the tracker has given it the turn to try its own mirror.
+//!
+//! On a very slow uplink, a relay can seem to have stalled, so workstations without a server download the file
+//! separately.
 
 use core::time::Duration;
 

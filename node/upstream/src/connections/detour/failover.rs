@@ -30,6 +30,8 @@ pub(crate) enum DetourFailure {
 }
 
 /// Returns whether a server or its proxy may have caused this response, so that another server may succeed.
+/// A redirect is not a failure, so a node stays with a server whose proxy redirects to a login page. That page is not
+/// cached.
 pub(crate) fn is_route_failure(status: StatusCode, headers: &HeaderMap) -> bool {
     // Another server's address must not be used to evade a host's own refusal.
     let is_from_host = headers.contains_key(ERROR_FROM_HOST) || headers.contains_key(RETRY_AFTER);

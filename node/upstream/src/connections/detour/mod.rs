@@ -67,6 +67,9 @@ impl Detours {
 
     /// Returns the result of `own`. If that gets no connection or notifies `is_late`, and `detour` is permitted, returns
     /// the result of `use_detour` instead.
+    ///
+    /// A node whose own connection is merely slow can therefore take another server's response, even one from that
+    /// server's filter, unless `has_route_failed` recognises it.
     pub(crate) async fn own_route_or_detour<'a, T: Send>(
         &self,
         detour: Option<Detour<'_>>,
