@@ -33,3 +33,5 @@ jobs:
       # The wrapper runs clippy and rustdoc.
       - run: tests/run --config "build.rustc-workspace-wrapper='.ci/rustc-wrapper'"
       - run: .github/lint-client-scripts --config "build.rustc-workspace-wrapper='.ci/rustc-wrapper'"
+      # Only debug builds contain the fixtures, so production code must compile without them.
+      - run: cargo check --locked --config profile.dev.debug-assertions=false
