@@ -23,12 +23,14 @@ const POLLS_PER_ROUND: usize = 32;
 const QUEUED_TASKS_MAX: usize = 2 * TURNS_PER_ROUND;
 
 static QUEUE: LazyLock<TurnQueue> = LazyLock::new(TurnQueue::start);
-static WAITING_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// The futures that have been woken and wait for their turn, oldest first. A turn is never returned, so no future can keep
 /// it from the others.
 #[derive(Clone)]
-struct TurnQueue(mpsc::UnboundedSender<Arc<Participant>>);
+struct TurnQueue {
+    sender: mpsc::UnboundedSender<Arc<Participant>>,
+    len: Arc<AtomicUsize>,
+}
 
 struct Participant {
     queue: TurnQueue,
@@ -44,14 +46,16 @@ pub async fn take_turns<F: Future>(work: Pin<&mut F>) -> F::Output {
 
 /// Returns whether the serving threads of `runtime` cannot keep up with their tasks.
 pub(crate) fn are_serving_threads_behind(runtime: &Handle) -> bool {
-    WAITING_COUNT.load(Ordering::Relaxed) + runtime.metrics().global_queue_depth() > QUEUED_TASKS_MAX
+    let waiting = LazyLock::get(&QUEUE).map_or(0, |queue| queue.len.load(Ordering::Relaxed));
+    waiting + runtime.metrics().global_queue_depth() > QUEUED_TASKS_MAX
 }
 
 impl TurnQueue {
     fn start() -> Self {
         let (sender, waiting) = mpsc::unbounded_channel();
-        tasks::spawn("hand out turns", hand_out_turns(waiting));
-        Self(sender)
+        let len = Arc::new(AtomicUsize::new(0));
+        tasks::spawn("hand out turns", hand_out_turns(waiting, len.clone()));
+        Self { sender, len }
     }
 
     async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
@@ -78,17 +82,17 @@ impl TurnQueue {
 impl Wake for Participant {
     fn wake(self: Arc<Self>) {
         if !self.is_queued.swap(true, Ordering::AcqRel) {
-            WAITING_COUNT.fetch_add(1, Ordering::Relaxed);
-            let _ = self.queue.0.send(self.clone());
+            self.queue.len.fetch_add(1, Ordering::Relaxed);
+            let _ = self.queue.sender.send(self.clone());
         }
     }
 }
 
-async fn hand_out_turns(mut waiting: mpsc::UnboundedReceiver<Arc<Participant>>) {
+async fn hand_out_turns(mut waiting: mpsc::UnboundedReceiver<Arc<Participant>>, len: Arc<AtomicUsize>) {
     let mut round = Vec::new();
     while waiting.recv_many(&mut round, TURNS_PER_ROUND).await > 0 {
         let polls = if round.len() == TURNS_PER_ROUND { POLLS_PER_ROUND } else { 0 };
-        WAITING_COUNT.fetch_sub(round.len(), Ordering::Relaxed);
+        len.fetch_sub(round.len(), Ordering::Relaxed);
         for participant in round.drain(..) {
             // Reading the flag makes everything visible that has happened before the wake-ups that it has absorbed.
             participant.is_queued.swap(false, Ordering::AcqRel);
