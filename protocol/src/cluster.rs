@@ -443,7 +443,7 @@ impl Cluster {
             }
             Input::Purge { id, target, cause, response } => {
                 let shares_purges = |peer: &NodeId| self.shares_purges_with(*peer);
-                let peers: Vec<NodeId> = self.peers.handshaken_peers().filter(shares_purges).collect();
+                let peers: Vec<NodeId> = self.peers.introduced_peers().filter(shares_purges).collect();
                 let members = self.members().filter(shares_purges).collect();
                 self.purges.send_to_peers(now, (id, target, cause), response, (peers, members), &mut self.out);
             }

@@ -101,8 +101,10 @@ impl PurgeTracker {
             known.id == id || is_later_purge
         };
         if self.history.iter().any(is_covered_by) {
-            if response {
-                out.send(from, Message::Purged(id, 0));
+            match self.applying.get_mut(&id) {
+                Some(requester) if response => *requester = Some(from),
+                None if response => out.send(from, Message::Purged(id, 0)),
+                _ => {}
             }
             return;
         }
@@ -145,12 +147,14 @@ impl PurgeTracker {
     }
 
     /// Sends the purges of the last days to a newly connected peer, which may have been down when they were issued.
+    /// A missing response is requested again, because messages are lost while one connection replaces another.
     pub(crate) fn send_remembered_purges(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
         for purge in self.history.iter().filter(|purge| purge.age(now) < PURGE_HISTORY_TTL) {
             let RememberedPurge { id, target, cause, .. } = purge;
             let age = saturating_millis(purge.age(now));
             let target = target.clone();
-            out.send(peer, Message::Purge(Purge { id: *id, age, cause: *cause, response: false, target }));
+            let response = self.pending.get(id).is_some_and(|pending_purge| pending_purge.waiting.contains(&peer));
+            out.send(peer, Message::Purge(Purge { id: *id, age, cause: *cause, response, target }));
         }
     }
 

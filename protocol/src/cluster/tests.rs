@@ -39,6 +39,10 @@ fn connect_peer(cluster: &mut Cluster, peer: NodeId) {
         instant_at(1),
         Input::Connected { peer, connection, address: None, dialled: false, is_workstation: false },
     );
+    deliver_hello(cluster, peer, instant_at(2));
+}
+
+fn deliver_hello(cluster: &mut Cluster, peer: NodeId, now: Instant) {
     let hello = Hello {
         version: VERSION,
         oldest: PROTOCOL_VERSION_MIN,
@@ -50,7 +54,7 @@ fn connect_peer(cluster: &mut Cluster, peer: NodeId) {
         client_port: 8080,
         is_workstation: false,
     };
-    cluster.handle(instant_at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
+    cluster.handle(now, Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
 }
 
 /// Returns the status summary of a node with an empty cache.
@@ -78,6 +82,35 @@ fn server_remains_a_detour_while_its_connection_is_replaced() {
     );
     assert!(take_outputs(&mut cluster).iter().any(|it| matches!(it, Output::Disconnect { why: PeerFault::Spare, .. })));
     assert_eq!(cluster.detour_servers(None), [PEER]);
+}
+
+#[test]
+fn purge_is_confirmed_although_the_connection_is_replaced() {
+    use crate::message::{Purge, PurgeCause, PurgeTarget};
+    let target = PurgeTarget::Below(BoundedBytes::truncated(b"http://example.org/"));
+    let cause = PurgeCause::Purged;
+    let request = |age| Message::Purge(Purge { id: 7, age, cause, response: true, target: target.clone() }).encode();
+    let sends = |outputs: Vec<Output>, message: Vec<u8>| {
+        outputs.iter().any(|output| matches!(output, Output::Send { frame, .. } if *frame == message))
+    };
+
+    let mut issuer = cluster_with_peer();
+    let connection = ConnectionId(2);
+    let replaced = Input::Connected { peer: PEER, connection, address: None, dialled: true, is_workstation: false };
+    issuer.handle(instant_at(3), replaced);
+    issuer.handle(instant_at(4), Input::Purge { id: 7, target: target.clone(), cause, response: true });
+    assert!(!take_outputs(&mut issuer).iter().any(|output| matches!(output, Output::PurgeFinished { .. })));
+    deliver_hello(&mut issuer, PEER, instant_at(5));
+    assert!(sends(take_outputs(&mut issuer), request(1)));
+
+    // The repeated request gets no response until the purge has been applied.
+    let mut receiver = cluster_with_peer();
+    for age in [0, 1] {
+        receiver.handle(instant_at(4 + age), Input::Received { from: PEER, bytes: request(age) });
+    }
+    assert!(!sends(take_outputs(&mut receiver), Message::Purged(7, 0).encode()));
+    receiver.handle(instant_at(6), Input::Purged { id: 7, objects: 3 });
+    assert!(sends(take_outputs(&mut receiver), Message::Purged(7, 3).encode()));
 }
 
 #[test]
