@@ -13,12 +13,20 @@ use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port, without_c
 use imirror_tests::origin::Origin;
 use imirror_tests::repositories::{create_deb_repository, create_pacman_repository, create_rpm_repository};
 use imirror_tests::sha256_hex;
+use imirror_tests::site::SITE_TOKEN;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use tempfile::TempDir;
 
 /// Starts a node on its own IP address, because apt skips all ports of an address after one connection fails.
 fn start_node_on_separate_ip(last_octet: u8, origin: &Origin) -> Node {
-    Node::start_at(SocketAddr::from(([127, 0, 0, last_octet], reserve_loopback_port().port())), &[origin.address()], "")
+    start_node(SocketAddr::from(([127, 0, 0, last_octet], reserve_loopback_port().port())), &[origin.address()])
+}
+
+/// The nodes of a fixed list must have one site key. They have no seeds, so each keeps its cache to itself.
+fn start_node(address: SocketAddr, allow: &[&str]) -> Node {
+    let mut node = Node::new(address, allow, "").with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN);
+    node.run();
+    node
 }
 
 fn request_count(node: &Node) -> u64 {
@@ -56,7 +64,7 @@ impl Client<'_> {
         assert_eq!(self.origin.body_bytes_sent(self.suffix), expected_bytes, "{step}: {output}");
     }
 
-    /// Checks downloads while two independent nodes start and stop.
+    /// Checks downloads while two nodes start and stop.
     fn check_downloads_while_nodes_start_and_stop(&self) {
         let mut first = start_node_on_separate_ip(2, self.origin);
         let mut second = start_node_on_separate_ip(3, self.origin);
@@ -83,7 +91,7 @@ impl Client<'_> {
         assert!(requests >= 2, "{requests}");
         second.stop();
         self.assert_downloads(1, "without any node");
-        let node_without_upstream = Node::start_at(first.address().parse().unwrap(), &[], "");
+        let node_without_upstream = start_node(first.address().parse().unwrap(), &[]);
         self.assert_downloads(1, "the node has no way to the repository, this machine has");
         drop(node_without_upstream);
         second.run();

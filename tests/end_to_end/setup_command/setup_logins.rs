@@ -280,7 +280,9 @@ fn machine_with_a_public_rpm_repository_learns_of_logins_at_once() {
         let public = Origin::start();
         public.serve_directory(&room.tree.path().join("repo"));
         let machines = add_machines_of_both_kinds(&room);
-        for (machine, requests) in machines.iter().zip([[1, 0], [1, 1]]) {
+        // Without the binary, dnf's hook asks whether the site is offline in a request of its own.
+        let live_requests = if family == "dnf" { 2 } else { 1 };
+        for (machine, requests) in machines.iter().zip([[1, 0], [1, live_requests]]) {
             // This repository comes after the private one, and its package is not chosen.
             machine.sh(&format!(
                 "echo '[public]\nenabled=1\nautorefresh=1\npriority=150\nbaseurl={}\ngpgcheck=0' >{directory}/public.repo",

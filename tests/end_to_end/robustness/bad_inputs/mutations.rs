@@ -158,10 +158,13 @@ fn send_damaged_requests(batch: usize) {
             let (first, second) = damaged.split_at(random.below(damaged.len() + 1));
             let steps = [Step::Send(first.to_vec()), Step::Send(second.to_vec()), Step::Finish];
             let exchange = player::run_exchange(&address, &steps, Timeouts::ORDINARY);
-            let ended = if exchange.closed {
-                verdict::check_no_garbage_or_leak(&exchange)
-            } else {
+            let ended = if !exchange.closed {
                 Err("the node holds on to a client that has gone".into())
+            } else if damaged.starts_with(b"\x16") && matches!(exchange.data[..], [0x15, 3, _, 0, 2, _, _]) {
+                // The first byte has announced a TLS handshake, so the response is a TLS alert.
+                Ok(())
+            } else {
+                verdict::check_no_garbage_or_leak(&exchange)
             };
             ended
                 .and_then(|()| check_node_still_serves(&address, &origin, index))
