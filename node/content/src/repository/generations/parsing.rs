@@ -38,6 +38,8 @@ pub struct MetadataParseJob {
     generations: Arc<MetadataGenerations>,
     base: String,
     kind: MetadataKind,
+    /// Jobs are numbered in the order in which their files were cached.
+    number: u64,
     _replacement: Option<PendingReplacement>,
 }
 
@@ -55,9 +57,20 @@ pub(super) struct ActiveParses {
     /// The names (`ALGORITHM-DIGEST`) of the package indexes that are being parsed. A request to another mirror also
     /// waits if that mirror's metadata lists one of these indexes.
     indexes: Vec<Arc<str>>,
+    /// The URLs of the jobs for top-level metadata that no later job has overtaken, by the job's number.
+    top_levels: BTreeMap<u64, Url>,
+    started_jobs: u64,
 }
 
 impl ActiveParses {
+    /// Lets the job with this `number` overtake the earlier ones for its URL. Returns `false` if it has been overtaken
+    /// itself, because its metadata must not replace a later version.
+    fn overtake_earlier_jobs(&mut self, number: u64) -> bool {
+        let Some(url) = self.top_levels.remove(&number) else { return false };
+        self.top_levels.retain(|other, other_url| *other > number || *other_url != url);
+        true
+    }
+
     fn active_parse_count_mut(&mut self, base: &str, kind: &MetadataKind) -> &mut usize {
         let (top_levels, package_indexes) = self.by_base.entry(base.to_owned()).or_default();
         match kind {
@@ -100,10 +113,13 @@ impl MetadataGenerations {
         let _replacement = self.begin_replacement(url);
         let mut in_progress = self.in_progress.write();
         *in_progress.active_parse_count_mut(&base, &kind) += 1;
-        if let MetadataKind::PackageIndex(name, _) = &kind {
-            in_progress.indexes.push(name.clone());
+        let number = in_progress.started_jobs;
+        in_progress.started_jobs += 1;
+        match &kind {
+            MetadataKind::TopLevel(url, _) => _ = in_progress.top_levels.insert(number, url.clone()),
+            MetadataKind::PackageIndex(name, _) => in_progress.indexes.push(name.clone()),
         }
-        Some(MetadataParseJob { generations: self.clone(), base, kind, _replacement })
+        Some(MetadataParseJob { generations: self.clone(), base, kind, number, _replacement })
     }
 
     /// Checks by its digest whether the file at `url` is a package index that a known repository lists. If the file
@@ -363,6 +379,12 @@ impl MetadataParseJob {
         // Parsing a package index takes seconds, so do it before taking the lock that other repositories need.
         let own_catalogue = generations.build_catalogue_from_top_level(url, &bytes);
         let _write_guard = generations.write_lock.lock();
+        if !generations.in_progress.write().overtake_earlier_jobs(self.number) {
+            if let Ok(Some((temporary_path, _))) = own_catalogue {
+                let _ = fs::remove_file(temporary_path);
+            }
+            return Ok(Vec::new());
+        }
         generations.drop_damaged_catalogues(url);
         // If the new version of the metadata cannot be parsed, also drop the previous versions, whose checksums are now
         // outdated.
@@ -406,6 +428,7 @@ impl Drop for MetadataParseJob {
     fn drop(&mut self) {
         let mut in_progress = self.generations.in_progress.write();
         *in_progress.active_parse_count_mut(&self.base, &self.kind) -= 1;
+        in_progress.top_levels.remove(&self.number);
         if in_progress.by_base.get(&self.base) == Some(&(0, 0)) {
             in_progress.by_base.remove(&self.base);
         }

@@ -64,6 +64,23 @@ fn size_listed_in_metadata(generations: &MetadataGenerations, url: &str) -> Opti
 const RELEASE_URL: &str = "http://a.example.org/d/dists/s/InRelease";
 
 #[test]
+fn version_that_was_cached_last_is_current_whichever_is_parsed_last() {
+    let url = parse_url("http://a.example.org/v3/main/x86_64/APKINDEX.tar.gz");
+    for order in [[0, 1], [1, 0]] {
+        let dir = tempfile::tempdir().unwrap();
+        let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+        let mut jobs = [0, 1].map(|version| generations.parse_job_for_cached_metadata(&url, [version; 32], None));
+        for version in order {
+            let entry = format!("C:Q1{}=\nP:a\nV:1-r0\nS:{}\n\n", "A".repeat(27), 100 + version);
+            let index = build_tar_archive(&[("APKINDEX", &entry)]);
+            jobs[version].take().unwrap().run(&index[..], Timestamp(1)).unwrap();
+        }
+        let package = "http://a.example.org/v3/main/x86_64/a-1-r0.apk";
+        assert_eq!(size_listed_in_metadata(&generations, package), Some(101), "{order:?}");
+    }
+}
+
+#[test]
 fn new_generation_provides_checksums_and_older_ones_are_retained() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
