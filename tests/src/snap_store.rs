@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use imirror_common::digest::Algorithm;
+use imirror_common::hashing::DigestHasher;
 use serde_json::{Value, json};
-use sha3::Sha3_384;
-use sha3::digest::DynDigest;
 
 use crate::origin::{Misbehaviour, Origin, Page, RecordedRequest};
 use crate::sha256_hex;
@@ -90,9 +90,9 @@ impl SnapStore {
     }
 
     fn add_file(&self, file: &str, content: Page) -> Value {
-        let mut hasher: Box<dyn DynDigest> = Box::new(Sha3_384::default());
+        let mut hasher = DigestHasher::new(Algorithm::Sha3_384);
         (0..content.times).for_each(|_| hasher.update(&content.body));
-        let digest: String = hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest: String = hasher.finish().iter().map(|byte| format!("{byte:02x}")).collect();
         let size = content.body.len() * content.times;
         self.origin.put(&format!("{CDN_PREFIX}{file}"), content);
         json!({"sha3-384": digest, "size": size, "url": format!("{}{DOWNLOAD_PREFIX}{file}", self.base_url)})
