@@ -47,6 +47,8 @@ struct RememberedPurge {
     /// The age of the purge at `recorded_at`. The time of issue cannot be stored as an `Instant`, because it may be
     /// before this node started.
     age_when_recorded: Duration,
+    /// Whether this node has failed to apply the purge, and so must never confirm it.
+    has_failed: bool,
 }
 
 impl RememberedPurge {
@@ -87,7 +89,14 @@ impl PurgeTracker {
         }
         let purge = Purge { id, age: 0, cause, response, target: target.clone() };
         peers.into_iter().for_each(|peer| out.send(peer, Message::Purge(purge.clone())));
-        self.add_to_history(RememberedPurge { id, target, cause, recorded_at: now, age_when_recorded: Duration::ZERO });
+        self.add_to_history(RememberedPurge {
+            id,
+            target,
+            cause,
+            recorded_at: now,
+            age_when_recorded: Duration::ZERO,
+            has_failed: false,
+        });
         self.finish_purge_if_complete(id, out);
     }
 
@@ -100,10 +109,10 @@ impl PurgeTracker {
             let is_later_purge = (&known.target, known.cause) == (&target, cause) && known.age(now) < age;
             known.id == id || is_later_purge
         };
-        if self.history.iter().any(is_covered_by) {
+        if let Some(known) = self.history.iter().find(|known| is_covered_by(known)) {
             match self.applying.get_mut(&id) {
                 Some(requester) if response => *requester = Some(from),
-                None if response => out.send(from, Message::Purged(id, 0)),
+                None if response && !known.has_failed => out.send(from, Message::Purged(id, 0)),
                 _ => {}
             }
             return;
@@ -118,6 +127,7 @@ impl PurgeTracker {
             cause,
             recorded_at: now,
             age_when_recorded: age,
+            has_failed: false,
         });
         self.applying.insert(id, response.then_some(from));
         out.push(Output::Purge { id, target, cause, age });
@@ -134,6 +144,9 @@ impl PurgeTracker {
     /// Records that this node could not apply a purge. The peer that is waiting for the result gets no response.
     pub(crate) fn record_failed_purge(&mut self, id: u64) {
         self.applying.remove(&id);
+        if let Some(purge) = self.history.iter_mut().find(|purge| purge.id == id) {
+            purge.has_failed = true;
+        }
     }
 
     /// Records a peer's response to a purge that this node issued.

@@ -111,6 +111,12 @@ fn purge_is_confirmed_although_the_connection_is_replaced() {
     assert!(!sends(take_outputs(&mut receiver), Message::Purged(7, 0).encode()));
     receiver.handle(instant_at(6), Input::Purged { id: 7, objects: 3 });
     assert!(sends(take_outputs(&mut receiver), Message::Purged(7, 3).encode()));
+
+    let mut failing = cluster_with_peer();
+    failing.handle(instant_at(4), Input::Received { from: PEER, bytes: request(0) });
+    failing.handle(instant_at(5), Input::PurgeFailed { id: 7 });
+    failing.handle(instant_at(6), Input::Received { from: PEER, bytes: request(2) });
+    assert!(!sends(take_outputs(&mut failing), Message::Purged(7, 0).encode()));
 }
 
 #[test]
