@@ -22,7 +22,8 @@ fn start_node_on_separate_ip(last_octet: u8, origin: &Origin) -> Node {
     start_node(SocketAddr::from(([127, 0, 0, last_octet], reserve_loopback_port().port())), &[origin.address()])
 }
 
-/// The nodes of a fixed list must have one site key. They have no seeds, so each keeps its cache to itself.
+/// All nodes get the same token, because a client trusts only one site. They do not know each other's addresses, so they
+/// share no files.
 fn start_node(address: SocketAddr, allow: &[&str]) -> Node {
     let mut node = Node::new(address, allow, "").with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN);
     node.run();

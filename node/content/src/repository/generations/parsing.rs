@@ -57,7 +57,8 @@ pub(super) struct ActiveParses {
     /// The names (`ALGORITHM-DIGEST`) of the package indexes that are being parsed. A request to another mirror also
     /// waits if that mirror's metadata lists one of these indexes.
     indexes: Vec<Arc<str>>,
-    /// The URLs of the jobs for top-level metadata that no later job has overtaken, by the job's number.
+    /// The top-level metadata that is being parsed, by job number. An entry is removed if a newer version of the same
+    /// URL is parsed first.
     top_levels: BTreeMap<u64, Url>,
     started_jobs: u64,
 }
