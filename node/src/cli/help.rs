@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::builder::StyledStr;
-use clap::{Command, Subcommand};
+use clap::{Arg, Command, Subcommand};
 
 /// The headings of `imirror --help`, each with the subcommands listed under it, in display order.
 const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
@@ -21,22 +21,26 @@ const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
 const RARE_OPTIONS: [(&str, &[&str]); 4] = [
     ("cache_dir", &["run", "install", "doctor", "config"]),
     ("cache_size", &["run", "install", "doctor", "config"]),
-    ("proxy", &["run", "install", "doctor", "config", "login"]),
+    ("proxy", &["run", "install", "doctor", "config", "login add"]),
     ("listen", &["run", "install", "doctor", "config", "site", "client-config", "apt-proxy-detect"]),
 ];
 
 /// Hides the global options from the help of the subcommands that ignore them.
 pub(super) fn hide_unused_options(root: Command) -> Command {
     let globals = Vec::from_iter(root.get_arguments().cloned());
-    root.mut_subcommands(|command| {
-        let is_unused =
-            |id: &str| RARE_OPTIONS.iter().any(|(it, users)| *it == id && !users.contains(&command.get_name()));
-        let is_own = |id: &clap::Id| command.get_arguments().any(|own| own.get_id() == id);
-        let unused = globals.iter().filter(|option| is_unused(option.get_id().as_str()) && !is_own(option.get_id()));
-        // A subcommand's own option takes the place of the global one with the same ID.
-        let hidden = Vec::from_iter(unused.map(|option| option.clone().hide(true)));
-        command.args(hidden)
-    })
+    root.mut_subcommands(|command| hide_options_below("", command, &globals))
+}
+
+/// `parent` names the commands between `imirror` and `command`, each followed by a space.
+fn hide_options_below(parent: &str, command: Command, globals: &[Arg]) -> Command {
+    let path = format!("{parent}{} ", command.get_name());
+    let is_user = |user: &&str| path.starts_with(&format!("{user} ")) || format!("{user} ").starts_with(&path);
+    let is_unused = |id: &str| RARE_OPTIONS.iter().any(|(it, users)| *it == id && !users.iter().any(is_user));
+    let is_own = |id: &clap::Id| command.get_arguments().any(|own| own.get_id() == id);
+    let unused = globals.iter().filter(|option| is_unused(option.get_id().as_str()) && !is_own(option.get_id()));
+    // A subcommand's own option takes the place of the global one with the same ID.
+    let hidden = Vec::from_iter(unused.map(|option| option.clone().hide(true)));
+    command.args(hidden).mut_subcommands(|below| hide_options_below(&path, below, globals))
 }
 
 /// Returns the clap template for the top-level help, which lists the subcommands of `S`.
@@ -73,6 +77,17 @@ mod tests {
         defined.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, defined);
+    }
+
+    #[test]
+    fn help_lists_a_rare_option_only_where_it_applies() {
+        let lists_proxy = |words: &str| {
+            let line = format!("imirror {words} --help");
+            let help = hide_unused_options(Arguments::command()).try_get_matches_from(line.split(' ')).unwrap_err();
+            help.to_string().contains("--proxy <URL>")
+        };
+        assert!(["run", "config show", "login add"].into_iter().all(lists_proxy));
+        assert!(!["status", "site show", "login list", "login remove"].into_iter().any(lists_proxy));
     }
 
     #[test]
