@@ -283,11 +283,15 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             print_config_warnings(&loaded);
             let findings = doctor::run_checks_as_caller(&loaded);
             print_text_or_json(&findings, output, |findings| {
-                screen::wrap_lines(&doctor::format_findings(findings), terminal_width(), doctor::TEXT_COLUMN)
+                screen::wrap_lines(
+                    &doctor::finding::format_findings(findings),
+                    terminal_width(),
+                    doctor::finding::TEXT_COLUMN,
+                )
             })?;
             let has_warning =
                 !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.describe_problem().is_some());
-            let has_failed = !doctor::has_no_failed_check(&findings) || (strict && has_warning);
+            let has_failed = !doctor::finding::has_no_failed_check(&findings) || (strict && has_warning);
             return Ok(ExitCode::from(if has_failed { 4 } else { 0 }));
         }
         Command::Completions { shell } => {

@@ -2,10 +2,11 @@
 
 mod mirror;
 mod nodes;
+mod requests;
 
 use std::collections::BTreeMap;
-use std::io::{self, BufReader, IsTerminal, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{self, IsTerminal, Write};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,17 +21,17 @@ use imirror_common::node_list::{HOST_NAME_HEADER, MACHINE_PATH};
 use imirror_protocol::token::Token;
 use imirror_telemetry::text::quote_for_shell;
 use rustix::process::{Signal, set_parent_process_death_signal};
-use socket2::{Domain, Socket, Type};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::http_client::{self, NodeResponse};
+use super::http_client::NodeResponse;
 use super::output::write_stdout;
 use super::progress::ProgressDisplay;
 use super::screen::format_bytes;
 use mirror::{Mirror, MirrorFile, UPLINK_MBIT_PER_SECOND};
 use nodes::{DemoNode, NODE_NAMES};
+use requests::{connect, get};
 
 const CLIENT_COUNT: usize = 6;
 
@@ -206,19 +207,6 @@ fn identify_clients(node: SocketAddr) -> io::Result<()> {
         write!(stream, "GET {MACHINE_PATH}?{name} HTTP/1.0\r\nHost: {node}\r\n{HOST_NAME_HEADER}: {name}\r\n\r\n")?;
         io::copy(&mut stream, &mut io::sink()).map(drop)
     })
-}
-
-/// Sends a request to the first of `servers` that accepts a connection.
-fn get(client: usize, servers: &[SocketAddr], host: SocketAddr, target: &str) -> io::Result<NodeResponse> {
-    let stream = servers.iter().find_map(|it| connect(client, *it).ok()).ok_or(io::ErrorKind::ConnectionRefused)?;
-    http_client::send_request(&mut BufReader::new(stream), "GET", target, &host.to_string())
-}
-
-/// Each `client` has its own loopback address, so that the nodes and their web UI see separate machines.
-fn connect(client: usize, server: SocketAddr) -> io::Result<TcpStream> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    socket.bind(&SocketAddr::from(([127, 0, 2, client as u8 + 1], 0)).into())?;
-    socket.connect(&server.into()).map(|()| TcpStream::from(socket))
 }
 
 #[cfg(test)]

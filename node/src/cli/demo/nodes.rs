@@ -94,7 +94,7 @@ async fn wait_until_connected(nodes: &mut [DemoNode]) -> anyhow::Result<()> {
 }
 
 fn running_node_count(node: SocketAddr) -> Option<usize> {
-    let response = super::get(0, &[node], node, Endpoint::Status.path()).ok()?;
+    let response = super::requests::get(0, &[node], node, Endpoint::Status.path()).ok()?;
     Some(serde_json::from_slice::<Status>(&response.body).ok()?.site.running_node_count())
 }
 

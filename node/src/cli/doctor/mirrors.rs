@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use imirror_content::Url;
 use imirror_telemetry::status::RepositoryStatus;
 
-use super::{Finding, Verdict};
+use super::finding::{Finding, Verdict};
 
 /// Returns a note, with the named repository to paste, for each group of unnamed mirrors among `repos`.
 pub(super) fn suggest_named_repositories(repos: &[&RepositoryStatus]) -> Vec<Finding> {

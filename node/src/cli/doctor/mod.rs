@@ -1,8 +1,11 @@
 //! Checks for problems that can keep a node from working, without changing anything. Each finding states the problem,
 //! its effect and the remedy.
 
+mod directories;
+pub(super) mod finding;
 mod mirrors;
 mod network;
+mod probes;
 mod running;
 mod service;
 pub(super) mod uplink;
@@ -15,18 +18,17 @@ use std::time::Duration;
 
 use imirror_base::config::{Config, LoadedConfig};
 use imirror_base::os::clock::Clock;
-use imirror_base::os::disk::{self, DiskSpace};
+use imirror_base::os::disk;
 use imirror_content::repository::signature;
-use imirror_content::rules::access::AccessRules;
 use imirror_server::front::CentralProxyClient;
-use imirror_telemetry::status::{ProblemKind, SiteStatus};
-use imirror_telemetry::text::replace_control_characters;
-use imirror_upstream::{ListenAddress, UpstreamComponents};
-use serde::Serialize;
+use imirror_telemetry::status::SiteStatus;
 
 use super::screen::format_bytes;
 use super::service::SYSTEMD_UNIT_PATH;
 use super::{apt_cacher_ng, control, detect, readers, site};
+use directories::{check_dir_is_writable, check_disk_space, nearest_existing_dir, warn_if_mmap_unsupported};
+use finding::{Finding, failure_finding, note_finding, ok_finding, warning_finding};
+use probes::{block_on_probe, known_node_addresses, start_upstream};
 
 /// The lowest open file limit that `imirror doctor` accepts without a note. This many descriptors cover the upstream
 /// connections and the files being served, with some headroom.
@@ -35,68 +37,12 @@ const RECOMMENDED_OPEN_FILES_MIN: u64 = 16 * 1024;
 /// Recommended minimum UDP buffer size in bytes. QUIC loses packets with smaller buffers.
 const UDP_BUFFER_BYTES_MIN: u64 = 4 << 20;
 
-/// The maximum number of other nodes that `imirror doctor` probes over UDP.
-const UDP_PROBED_NODES_MAX: usize = 8;
 /// How long `imirror doctor` waits for another node or a name server to respond.
 const NETWORK_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const UDP_PROBE_ATTEMPTS: usize = 2;
 
-/// The column in which the text and the advice of a finding start.
-pub(super) const TEXT_COLUMN: usize = 22;
-
 /// The start of 2026 as a Unix time. A clock that shows an earlier date is wrong.
 const PLAUSIBLE_UNIX_TIME_MIN: u64 = 1_767_225_600;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Verdict {
-    Ok,
-    /// Information that needs no action. Scripts know only the other verdicts.
-    #[serde(rename = "ok")]
-    Note,
-    Warn,
-    Fail,
-}
-
-#[derive(Debug, Serialize)]
-pub(super) struct Finding {
-    /// The subject of the check.
-    #[serde(serialize_with = "serialize_subject")]
-    what: &'static str,
-    verdict: Verdict,
-    /// What the check found, and why that matters.
-    found: String,
-    /// The remedy, or an empty string if there is nothing to do.
-    advice: String,
-}
-
-/// Writes the subject of a finding as JSON. Scripts select findings by subject, so the JSON keeps the spelling of the
-/// first release.
-fn serialize_subject<S: serde::Serializer>(subject: &str, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(match subject {
-        "cache directory" => "cache folder",
-        "state directory" => "state folder",
-        "disk space" => "room",
-        other => other,
-    })
-}
-
-impl Finding {
-    /// Returns the problem and its remedy, or `None` if the check passed.
-    pub(super) fn describe_problem(&self) -> Option<String> {
-        matches!(self.verdict, Verdict::Warn | Verdict::Fail)
-            .then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
-    }
-
-    /// Like [`Self::describe_problem`], but includes the notes about a firewall, which a new node has yet to open, and
-    /// about a site that it could join.
-    pub(super) fn describe_for_new_node(&self) -> Option<String> {
-        if ["firewall", ProblemKind::OtherSite.name()].contains(&self.what) && self.verdict == Verdict::Note {
-            return Some(format!("{}: {}. {}", self.what, self.found, self.advice));
-        }
-        self.describe_problem()
-    }
-}
 
 /// Runs all checks if the caller owns this machine's node. For any other user, the checks would describe the wrong
 /// directories and take the running node for a program that blocks the port. Such a user gets only the problems that
@@ -184,123 +130,6 @@ fn check_repository_keyring(name: &str, path: &Path) -> Finding {
             format!("{name}: {error}"),
             "Correct `keyring` in this repository's [repos.NAME] section, or install gpgv. Until then, the node \
              serves no new metadata for this repository.",
-        ),
-    }
-}
-
-pub(super) fn has_no_failed_check(findings: &[Finding]) -> bool {
-    findings.iter().all(|finding| finding.verdict != Verdict::Fail)
-}
-
-pub(super) fn format_findings(findings: &[Finding]) -> String {
-    let lines = findings.iter().map(|finding| {
-        let mark = match finding.verdict {
-            Verdict::Ok => "ok  ",
-            Verdict::Note => "note",
-            Verdict::Warn => "warn",
-            Verdict::Fail => "FAIL",
-        };
-        let advice: String = finding.advice.lines().map(|line| format!("{:TEXT_COLUMN$}{line}\n", "")).collect();
-        format!("{mark}  {:<15} {}\n{advice}", finding.what, replace_control_characters(&finding.found))
-    });
-    lines.collect()
-}
-
-fn ok_finding(subject: &'static str, found: impl Into<String>) -> Finding {
-    Finding { what: subject, verdict: Verdict::Ok, found: found.into(), advice: String::new() }
-}
-
-/// Builds a finding about something that may need attention, although no test or request has failed.
-fn note_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
-    Finding { what: subject, verdict: Verdict::Note, found: found.into(), advice: advice.into() }
-}
-
-fn warning_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
-    Finding { what: subject, verdict: Verdict::Warn, found: found.into(), advice: advice.into() }
-}
-
-fn failure_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
-    Finding { what: subject, verdict: Verdict::Fail, found: found.into(), advice: advice.into() }
-}
-
-/// Returns `path` or its nearest ancestor that is an existing directory.
-fn nearest_existing_dir(path: &Path) -> Option<&Path> {
-    // The last ancestor of a relative path is empty, and stands for the working directory.
-    path.ancestors().chain([Path::new(".")]).find(|dir| dir.is_dir())
-}
-
-fn check_dir_is_writable(subject: &'static str, path: &Path) -> Finding {
-    let displayed = path.display();
-    let advice =
-        "Make the directory writable for the user that runs imirror, or set another directory in the configuration.";
-    if path.exists() && !path.is_dir() {
-        return failure_finding(subject, format!("{displayed} is not a directory"), advice);
-    }
-    if let Err(error) = path.try_exists() {
-        return failure_finding(subject, format!("cannot access {displayed}: {error}"), advice);
-    }
-    let Some(nearest) = nearest_existing_dir(path) else { return missing_dir_finding(subject, path) };
-    let writable = rustix::fs::access(nearest, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK);
-    match writable {
-        Ok(()) if nearest == path => ok_finding(subject, format!("{displayed} is writable")),
-        Ok(()) if Some(nearest) == path.parent() || path.is_relative() => {
-            ok_finding(subject, format!("{displayed} will be created"))
-        }
-        Ok(()) => {
-            let advice = "If the directory belongs on a separate disk, is that disk mounted? Otherwise the node \
-                creates the directory when it starts.";
-            warning_finding(subject, format!("the directory {displayed} is missing"), advice)
-        }
-        Err(error) if nearest == path => {
-            failure_finding(subject, format!("this user cannot write to {displayed}: {error}"), advice)
-        }
-        Err(_) => missing_dir_finding(subject, path),
-    }
-}
-
-/// Reports a directory that does not exist and that the node cannot create. The finding never names a parent directory.
-/// The nearest existing parent can be `/`, and an administrator who changed its owner would wreck the system.
-fn missing_dir_finding(subject: &'static str, path: &Path) -> Finding {
-    let advice =
-        "Is the disk mounted? If it is, create this directory and make it writable for the user that runs imirror.";
-    failure_finding(
-        subject,
-        format!("the directory {} is missing, and the node cannot create it", path.display()),
-        advice,
-    )
-}
-
-/// Takes the finding `dir` for the cache directory. If that check passed but the file system does not support `mmap`,
-/// returns a warning instead, because the node then serves files more slowly.
-fn warn_if_mmap_unsupported(dir: Finding, path: &Path) -> Finding {
-    if dir.verdict != Verdict::Ok || !disk::supports_mmap(path).is_ok_and(|is_supported| !is_supported) {
-        return dir;
-    }
-    let found = format!(
-        "{} is on a file system that does not support memory-mapped files, so serving files takes more CPU time",
-        path.display()
-    );
-    warning_finding(dir.what, found, "Set `cache_dir` to a directory on a local disk if the node is too slow.")
-}
-
-fn check_disk_space(space: Option<DiskSpace>) -> Finding {
-    let advice = "Free some disk space, or move `cache_dir` to a larger file system. The node always leaves 5% free.";
-    match space {
-        None => failure_finding(
-            "disk space",
-            "cannot determine the free space in the cache directory",
-            "Fix the problem reported for the cache directory first.",
-        ),
-        Some(space) if space.free > 2 * space.bytes_to_keep_free() => {
-            ok_finding("disk space", format!("{} free", format_bytes(space.free)))
-        }
-        Some(space) if space.free > space.bytes_to_keep_free() => {
-            warning_finding("disk space", format!("only {} free", format_bytes(space.free)), advice)
-        }
-        Some(space) => failure_finding(
-            "disk space",
-            format!("{} free: the node cannot cache new files", format_bytes(space.free)),
-            advice,
         ),
     }
 }
@@ -421,20 +250,6 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
     })
 }
 
-fn start_upstream(config: &Config) -> UpstreamComponents {
-    let listen_address = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
-    UpstreamComponents::start(&config.upstream, listen_address, Clock::system(), AccessRules::new(config), None)
-}
-
-fn block_on_probe<T>(probe: impl Future<Output = T>) -> Result<T, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| error.to_string())?;
-    let result = runtime.block_on(probe);
-    // Dropping the runtime normally would wait for a DNS lookup that is still blocked.
-    runtime.shutdown_background();
-    Ok(result)
-}
-
 fn check_udp_buffers(limit: Option<u64>) -> Finding {
     match limit {
         Some(limit) if limit >= UDP_BUFFER_BYTES_MIN => {
@@ -452,14 +267,6 @@ fn check_udp_buffers(limit: Option<u64>) -> Finding {
             note_finding("UDP buffers", "cannot read the maximum buffer size", "Check `sudo sysctl net.core.rmem_max`.")
         }
     }
-}
-
-/// Returns the addresses of other nodes: those in `[site] seeds`, followed by those of earlier peers, which the node
-/// has saved in the file `peers` in its state directory.
-fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
-    let saved_peers = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
-    let addresses = config.site.seeds.iter().map(String::as_str).chain(saved_peers.lines());
-    addresses.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(UDP_PROBED_NODES_MAX).collect()
 }
 
 /// Checks that other nodes respond over UDP. Nodes communicate over QUIC, so a firewall that allows only TCP lets
@@ -523,8 +330,10 @@ fn responds_over_udp(other: SocketAddr, packet: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::finding::{Verdict, format_findings, has_no_failed_check};
     use super::*;
     use imirror_base::config::{self, CommandLineOverrides, ProcessEnvironment};
+    use imirror_base::os::disk::DiskSpace;
 
     fn test_config(settings: &[(&str, &str)]) -> Config {
         let environment =

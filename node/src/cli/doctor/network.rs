@@ -10,7 +10,7 @@ use if_addrs::Interface;
 use imirror_base::config::Config;
 use imirror_cluster::discovery;
 
-use super::{Finding, note_finding, ok_finding, warning_finding};
+use super::finding::{Finding, note_finding, ok_finding, warning_finding};
 
 /// The groups and the port of multicast DNS (RFC 6762, section 3).
 const MDNS_GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
@@ -167,7 +167,7 @@ fn firewall_finding(firewall: DetectedFirewall, listen: SocketAddr, front: Optio
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::finding::Verdict;
     use super::*;
 
     #[test]

@@ -7,7 +7,7 @@ use imirror_base::os::clock::Clock;
 use imirror_telemetry::status::{Health, Problem, ProblemKind, SiteStatus, Status};
 use imirror_web::endpoint::Endpoint;
 
-use super::{Finding, Verdict, failure_finding, ok_finding};
+use super::finding::{Finding, Verdict, failure_finding, ok_finding};
 use crate::cli::control;
 
 /// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
@@ -58,7 +58,7 @@ fn finding_for(problem: &Problem) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::format_findings;
+    use super::super::finding::format_findings;
     use super::*;
     use imirror_telemetry::status::{DownNode, NodeDownReason, NodeOfOtherSite, PeerStatusReport};
 

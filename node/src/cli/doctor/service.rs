@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Finding, failure_finding, missing_dir_finding, nearest_existing_dir};
+use super::directories::{missing_dir_finding, nearest_existing_dir};
+use super::finding::{Finding, failure_finding};
 
 /// The properties of the systemd unit that affect write access, as reported by `systemctl show`.
 #[derive(Debug, Default, PartialEq, Eq)]

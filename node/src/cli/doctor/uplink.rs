@@ -12,9 +12,8 @@ use imirror_telemetry::status::{Health, ParentProxyCheck, UplinkCheck};
 use imirror_telemetry::text::quote_for_shell;
 use imirror_web::endpoint::Endpoint;
 
-use super::{
-    Finding, block_on_probe, failure_finding, known_node_addresses, ok_finding, start_upstream, warning_finding,
-};
+use super::finding::{Finding, failure_finding, ok_finding, warning_finding};
+use super::probes::{block_on_probe, known_node_addresses, start_upstream};
 use crate::cli::control::{self, parse_node_response};
 use crate::cli::detect;
 use crate::cli::machine::proxy::{MachineProxy, repository_servers};
@@ -171,7 +170,7 @@ fn lacks_direct_route(servers: &[Url]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict::{Fail, Ok as Pass, Warn};
+    use super::super::finding::Verdict::{Fail, Ok as Pass, Warn};
     use super::*;
 
     #[test]

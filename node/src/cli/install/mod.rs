@@ -199,7 +199,7 @@ fn install_under_root(
     }
     let saved = if options.installs_node() { settings::save_under_root(root, flags)? } else { String::new() };
     if options.workstation {
-        return Ok(saved + &workstation::install_under_root(root, command, options)?);
+        return Ok(saved + &workstation::install_under_root(root, command, options.join.as_deref(), options.node)?);
     }
     let written =
         if options.client { files::stage_client_package(root) } else { files::stage_node_package(root, command) };

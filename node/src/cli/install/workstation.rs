@@ -4,6 +4,7 @@
 //! `role` is therefore enough to make a workstation, whether `imirror install`, a package or a disk image provides it.
 
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -15,7 +16,6 @@ use imirror_common::hashing::sha256_hex;
 use imirror_protocol::token::Token;
 use imirror_web::setup;
 
-use super::InstallArgs;
 use super::files::{self, ReplacedFiles};
 use crate::cli::client_config::embedded_setup_script;
 use crate::cli::machine::{SERVICE_USER, run_system_tool};
@@ -85,8 +85,13 @@ pub(super) fn finish_installation(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Installs a workstation in the system under `root`, without starting anything. Returns a summary for the user.
-pub(super) fn install_under_root(root: &Path, command: &Command, options: &InstallArgs) -> anyhow::Result<String> {
-    let token = options.join.as_deref().map(|text| site::read_token(text, true)).transpose()?;
+pub(super) fn install_under_root(
+    root: &Path,
+    command: &Command,
+    join: Option<&str>,
+    node: Option<SocketAddr>,
+) -> anyhow::Result<String> {
+    let token = join.map(|text| site::read_token(text, true)).transpose()?;
     files::stage_node_package(root, command)
         .and_then(|()| write_file_atomically(&root.join(ROLE_FILE), ROLE_FILE_TEXT.as_bytes()))
         .with_context(|| format!("cannot write to {}", root.display()))?;
@@ -97,7 +102,7 @@ pub(super) fn install_under_root(root: &Path, command: &Command, options: &Insta
         identity::save_site_token(&state_dir, &token.for_workstation(), true)?;
     }
     site_keys::discard_server_secrets(&state_dir)?;
-    options.node.map_or(Ok(()), |node| site::save_peer_address(&state_dir, node))?;
+    node.map_or(Ok(()), |node| site::save_peer_address(&state_dir, node))?;
     eprintln!("The node is not running yet, so the setup of the package managers will warn that no node responds.");
     let token = Token::parse(&fs::read_to_string(identity::site_token_path(&state_dir))?)?;
     set_up_clients(root, DEFAULT_NODE_ADDRESS, &token, SetupRun::Unattended)?;

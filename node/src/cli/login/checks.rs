@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use http::StatusCode;
 use imirror_base::config::{Config, Login};
+use imirror_common::privacy::redact_secrets_in_urls;
 use imirror_content::Url;
 use imirror_proxy::logins::{BaseUrl, LoadedLogin, test_login};
 
@@ -54,7 +55,7 @@ pub(super) fn check_vendor_accepts(
 
     let mut report = String::new();
     for url in urls {
-        let shown = super::redact(&url);
+        let shown = redact(&url);
         let status = runtime.block_on(test_login(config, login, &url));
         let status = status.with_context(|| format!("cannot test the login at {shown}"))?;
         report += &match status {
@@ -84,4 +85,9 @@ fn usual_test_url(base: &BaseUrl) -> anyhow::Result<Url> {
         ""
     };
     Ok(Url::parse(&format!("{}{path}", base.url.as_str()))?)
+}
+
+/// Hides a token in the path of a URL.
+pub(super) fn redact(url: &Url) -> String {
+    redact_secrets_in_urls(url.as_str()).into_owned()
 }

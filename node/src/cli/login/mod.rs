@@ -15,7 +15,6 @@ use imirror_base::config::{
     self, ClientNetwork, CommandLineOverrides, Config, LoadedConfig, Login, ProcessEnvironment, units,
 };
 use imirror_base::os::clock::Clock;
-use imirror_common::privacy::redact_secrets_in_urls;
 use imirror_content::Url;
 use imirror_proxy::logins::{LoadedLogin, LoginFiles};
 use imirror_telemetry::status::{Health, Status};
@@ -27,6 +26,7 @@ use super::control::{self, parse_node_response};
 use super::output::{OutputFormat, print_text_or_json, sanitise_for_terminal, write_stdout};
 use super::service;
 use super::usage::UsageError;
+use checks::redact;
 
 /// Red Hat's `redhat.repo` lists all repositories of an account, and can exceed a megabyte.
 const INPUT_BYTES_MAX: usize = 8 << 20;
@@ -300,11 +300,6 @@ fn restart_node(loaded: &LoadedConfig) -> anyhow::Result<String> {
         return Ok("The service was restarted.\n".into());
     }
     Ok(format!("To apply the change, restart the node: {}\n", service::node_restart_hint(loaded)))
-}
-
-/// Hides a token in the path of a URL.
-fn redact(url: &Url) -> String {
-    redact_secrets_in_urls(url.as_str()).into_owned()
 }
 
 impl LoginPaths {
