@@ -42,7 +42,8 @@ sub route_request {
   return (undef, $authenticated_prefixes{$prefix}) if $prefix && !may_use_node_login($uri, $request);
   my $conflict = find_address_conflict(lc $server =~ s/:\d*\z//r);
   return (undef, $conflict) if $conflict;
-  return $request =~ /^Expected-SHA256: /m ? "http://$node/-/private/$server$path" : (undef, $OWN_LOGIN) if $prefix;
+  my $sha256 = stated_sha256($request);
+  return $sha256 ? "http://$node/-/private/sha256:$sha256/$server$path" : (undef, $OWN_LOGIN) if $prefix;
   if ($scheme eq 'http') {
     # Add the port to a host name without a domain, so that the node does not mistake it for a configured repository
     # name. `HTTPS` is exempt, because apt-cacher-ng clients write https:// as HTTPS///.
@@ -76,10 +77,12 @@ sub locate_on_node {
   return $index_sources{$directory} . substr $uri, length $directory;
 }
 
+sub stated_sha256 { return shift =~ /^Expected-SHA256: ([0-9a-f]{64})$/m ? $1 : undef }
+
 # Adds the digest that apt expects to a URL on the node, which can then serve its copy without contacting upstream.
 sub with_stated_digest {
   my ($node_url, $request) = @_;
-  my ($digest) = $request =~ /^Expected-SHA256: ([0-9a-f]{64})$/m;
+  my $digest = stated_sha256($request);
   return $node_url if !$digest;
   return "http://$node/-/expect/sha256:$digest" . path_on_node($node_url);
 }

@@ -180,7 +180,7 @@ impl PeerSupplier {
     /// outage, the peer needs this copy, whose checksum may merely be wrong.
     async fn should_withhold_from_peer(&self, entry: &Arc<CacheEntry>) -> bool {
         if entry.size > EXAMINED_FOR_PEER_BYTES_MAX
-            || !Box::pin(self.integrity.examine_copy(entry)).await.shows_damage()
+            || !Box::pin(self.integrity.examine_copy(entry, None)).await.shows_damage()
         {
             return false;
         }

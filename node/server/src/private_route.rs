@@ -2,9 +2,9 @@
 
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_base::fault::{Cause, Fault};
-use imirror_content::Url;
 use imirror_content::rules::access::PRIVATE_PATH;
 use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
+use imirror_content::{Digest, Url};
 use imirror_proxy::ProxyResponse;
 use imirror_upstream::UnadmittedRequester;
 
@@ -26,10 +26,11 @@ impl ClientService {
     ) -> ProxyResponse {
         recorder.presence = Some(requester.presence());
         let serve = async {
+            let (expected, path) = split_expected_digest(path);
             let url = Url::from_https_request_path(path)?;
             let target = RequestTarget::Text(format!("{PRIVATE_PATH}{}/", url.authority()));
             recorder.set_request_target(target, RequestedContentKind::Other);
-            self.logins.serve(client.address, &requester, method, url, headers).await
+            self.logins.serve(client.address, &requester, method, url, expected, headers).await
         };
 
         let mut response = match serve.await {
@@ -49,6 +50,12 @@ impl ClientService {
         response.headers.insert("cache-status", self.hops.cache_status(response.outcome));
         response
     }
+}
+
+/// Splits `sha256:HEX/HOST/PATH`, with which apt's hook lets the node recognise a damaged copy.
+fn split_expected_digest(path: &str) -> (Option<Digest>, &str) {
+    let split = path.split_once('/').and_then(|(digest, rest)| Some((Some(Digest::parse(digest)?), rest)));
+    split.unwrap_or((None, path))
 }
 
 /// Responds to `/-/live/`. Shell hooks read the body, and the apt transport reads the header.

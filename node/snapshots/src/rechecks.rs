@@ -118,7 +118,7 @@ impl DamageRechecks {
         } else {
             Repetition::First
         };
-        let examination = Box::pin(self.integrity.examine_copy(&cached)).await;
+        let examination = Box::pin(self.integrity.examine_copy(&cached, None)).await;
         examination.needs_new_download(repetition, self.clock.now())
     }
 

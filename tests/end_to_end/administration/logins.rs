@@ -321,6 +321,21 @@ fn retry_after_a_damaged_download_gets_the_current_bytes() {
 }
 
 #[test]
+fn copy_that_contradicts_the_stated_digest_is_replaced_at_the_next_request() {
+    let room = Room::open(Proof::Token);
+    let get = |client, content: &[u8]| {
+        let stated = format!("/-/private/sha256:{}/", sha256_hex(content));
+        request(&room.node, client, "GET", &room.vendor.private_path(PACKAGE).replace("/-/private/", &stated), &[]).body
+    };
+    room.cache_damaged_copy(PACKAGE, &package(1));
+    assert!([NEIGHBOUR, MEMBER, MEMBER].into_iter().all(|client| get(client, &package(1)) == package(1)));
+    assert_eq!(room.vendor.download_count(PACKAGE), 2);
+
+    assert!((0..20).all(|_| get(MEMBER, &package(2)) == package(1)));
+    assert_eq!(room.vendor.download_count(PACKAGE), 9, "eight equal downloads outweigh a client's digest");
+}
+
+#[test]
 fn empty_package_is_replaced_at_the_next_request() {
     let room = Room::open(Proof::Token);
     room.vendor.put(PACKAGE, Page { body: Vec::new().into(), ..Page::new(package(1)) });

@@ -4,7 +4,7 @@ use std::fs;
 
 use imirror_tests::client_machine::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, ClientDistribution, ClientMachine, SETUP};
 use imirror_tests::node::Node;
-use imirror_tests::origin::Origin;
+use imirror_tests::origin::{Origin, Page};
 use imirror_tests::relay::RecordingRelay;
 use imirror_tests::repositories::{create_rpm_repository, signed_deb_repository};
 use imirror_tests::sha256_hex;
@@ -186,6 +186,23 @@ fn check_room(family: &'static str, proof: Proof) {
 #[ignore = "needs root and tests/install-dependencies"]
 fn apt_with_a_password_uses_the_login_of_the_node() {
     check_room("apt", Proof::Password);
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_makes_the_node_replace_a_damaged_package() {
+    let room = Room::start("apt", Proof::Password, "127.0.0.0/8");
+    let machine = room.add_machine(ClientDistribution::Stable, "desk");
+    let path = &room.package_path;
+    let content = fs::read(room.tree.path().join(path.replace("/content/", "repo/"))).unwrap();
+    let mut damaged = content.clone();
+    *damaged.last_mut().unwrap() ^= 1;
+    room.vendor.put(path, Page { body: damaged.clone().into(), ..Page::new(content.clone()) });
+    assert!(room.node.request("GET", &room.vendor.private_path(path), &room.node.address(), &[]).body == damaged);
+    room.vendor.put(path, Page::new(content));
+
+    assert!(room.is_node_login_used(&machine));
+    assert_eq!(room.vendor.download_count(path), 2);
 }
 
 #[test]

@@ -52,13 +52,18 @@ impl IntegrityChecker {
         }
     }
 
-    pub async fn examine_copy(&self, entry: &Arc<CacheEntry>) -> Examination {
+    /// `stated` is the digest that the client expects, which then decides.
+    pub async fn examine_copy(&self, entry: &Arc<CacheEntry>, stated: Option<&Digest>) -> Examination {
         let records = &self.identical_downloads;
         let key = (entry.key, entry.object);
         let downloads =
             records.get(&key).unwrap_or(IdenticalDownloads::new(entry.stored_at)).including(entry.stored_at);
         records.insert(key, downloads);
-        Examination { integrity: self.check_integrity(entry).await.unwrap_or(Integrity::Unknown), downloads }
+        let integrity = match stated {
+            Some(digest) => self.compare_with_checksum(entry, digest.hex().as_bytes(), digest.algorithm()).await,
+            None => self.check_integrity(entry).await,
+        };
+        Examination { integrity: integrity.unwrap_or(Integrity::Unknown), downloads }
     }
 
     async fn check_integrity(&self, entry: &Arc<CacheEntry>) -> Option<Integrity> {

@@ -144,7 +144,7 @@ impl SharedFetches {
         repetition: Repetition,
         progress: &watch::Sender<Stage>,
     ) -> Result<Stage, Fault> {
-        if let Some(copy) = self.open_copy(key, repetition).await {
+        if let Some(copy) = self.open_copy(key, request, repetition).await {
             self.telemetry.count_revalidation();
             let mut conditions = conditional_headers(&copy.entry.head.headers);
             while !conditions.is_empty() {
@@ -172,9 +172,9 @@ impl SharedFetches {
     }
 
     /// Returns `None` if the file is missing, cannot be revalidated, or may be damaged.
-    async fn open_copy(&self, key: KeyHash, repetition: Repetition) -> Option<StoredContent> {
+    async fn open_copy(&self, key: KeyHash, request: &VendorRequest, repetition: Repetition) -> Option<StoredContent> {
         let entry = self.store.lookup(key).await.ok()?.filter(|it| is_reusable(&it.url, &it.head.headers))?;
-        let examination = self.integrity.examine_copy(&entry).await;
+        let examination = self.integrity.examine_copy(&entry, request.expected.as_ref()).await;
         if examination.needs_new_download(repetition_for_copy(repetition, &entry), self.clock.now()) {
             tracing::debug!(?repetition, ?examination, "a private file is downloaded again, because it may be damaged");
             return None;

@@ -33,9 +33,9 @@ pub use vendor::test_login;
 use imirror_base::config;
 use imirror_base::fault::Fault;
 use imirror_base::os::clock::Clock;
-use imirror_content::Url;
 use imirror_content::rules::access::{AccessRequest, Content, Route};
 use imirror_content::rules::build_files::may_leave_its_directory;
+use imirror_content::{Digest, Url};
 use imirror_snapshots::RepeatedRequests;
 use imirror_store::Store;
 use imirror_telemetry::Telemetry;
@@ -117,9 +117,10 @@ impl Logins {
         requester: &UnadmittedRequester,
         method: &Method,
         url: Url,
+        expected: Option<Digest>,
         headers: &HeaderMap,
     ) -> Result<ProxyResponse, Fault> {
-        let request = self.choose_login(client, requester, method, url, headers).await?;
+        let request = VendorRequest { expected, ..self.choose_login(client, requester, method, url, headers).await? };
         if let Some(fetches) = &self.fetches
             && method == Method::GET
         {
@@ -173,7 +174,7 @@ impl Logins {
             return Err(failure.unwrap_or_else(|| Fault::forbidden(reason)));
         };
         let requester = requester.admitted_as(admitted.for_all_clients());
-        Ok(VendorRequest { limits: self.limits.clone(), watched, login, requester, url })
+        Ok(VendorRequest { limits: self.limits.clone(), watched, login, requester, url, expected: None })
     }
 }
 

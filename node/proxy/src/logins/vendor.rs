@@ -8,10 +8,10 @@ use imirror_base::config::Config;
 use imirror_base::fault::{Cause, Fault};
 use imirror_base::os::clock::Clock;
 use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, safe_redirect_target};
-use imirror_content::Url;
 use imirror_content::family::{ContentClass, classify_url};
 use imirror_content::rules::access::{AccessRequest, AccessRules, Content, Route};
 use imirror_content::rules::packages::is_unexpected_web_page;
+use imirror_content::{Digest, Url};
 use imirror_upstream::{
     HostLimits, ListenAddress, Request, Requester, UpstreamComponents, UpstreamResponse, is_refusal_of_required_file,
 };
@@ -35,6 +35,8 @@ pub(super) struct VendorRequest {
     pub(super) login: Arc<LoadedLogin>,
     pub(super) requester: Requester,
     pub(super) url: Url,
+    /// The digest that the client's metadata lists.
+    pub(super) expected: Option<Digest>,
 }
 
 impl VendorRequest {
@@ -44,7 +46,7 @@ impl VendorRequest {
     /// Fails with `Status` only for a missing file. A client would take any other status for the vendor's verdict on
     /// its own login.
     pub(super) async fn send(&self, method: Method, conditions: HeaderMap) -> Result<UpstreamResponse, Fault> {
-        let Self { limits, watched, login, requester, url } = self;
+        let Self { limits, watched, login, requester, url, .. } = self;
         let class = classify_url(url).class;
         let is_package = class == ContentClass::Package;
         let scope_of = |url: &Url| login.base_of(url).map(|base| RefusalScope { line: base.line, is_package });
