@@ -52,6 +52,10 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     assert_eq!(two.body_bytes_sent(".rpm"), body.len());
     assert_eq!(lists.requests(&format!("/mirrorlist{MIRROR_LIST_QUERY}")).len(), 1);
 
+    let why = || run_command(&mut node.command(&["why", "a-1-1.noarch.rpm"]));
+    node.wait_for(|| why().contains("downloaded from upstream"));
+    assert_eq!((why().matches("next time").count(), why().contains("not cached")), (1, false), "{}", why());
+
     let status_of = |method: &str, path: &str| request(&node.address(), method, path, "any", &[]).status;
     assert_eq!(status_of("POST", &node_path_for_mirror_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
     assert_eq!(status_of("GET", "/-/list/http/example.org/mirrorlist"), 400);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imirror_content::Url;
 use imirror_content::family::{SearchPattern, classify_url, package_name_from_path};
-use imirror_content::repository::{KnownRepositories, MetadataGenerations, package_request_url};
+use imirror_content::repository::{KnownRepositories, KnownRepository, MetadataGenerations, package_request_url};
 use imirror_content::rules::build_files::{Form, RecordedStatus, without_own_labels};
 use imirror_content::rules::outcome::Outcome;
 use imirror_proxy::spelling::{canonical_spelling, common_spellings};
@@ -88,9 +88,16 @@ impl LocalSearch<'_> {
         // The access log omits the secrets in a URL, so requests are matched against the redacted URLs.
         let known: BTreeMap<String, Url> =
             files.values().map(|(key, _)| (comparable_url(key.as_str()), key.clone())).collect();
+        let listed_mirrors = self.listed_mirrors();
         let file_of_request = |request: &LoggedRequest| {
             let key = cache_key(&Url::parse(&request.url).ok()?);
-            let known = known.get(&comparable_url(key.as_str())).or_else(|| known.get(&comparable_url(&request.url)));
+            // A request through a mirror list is logged with its mirror's URL, but cached under the list's.
+            let in_lists = listed_mirrors.iter().filter_map(|(mirror, repo)| {
+                let path = request.url.strip_prefix(mirror).filter(|path| path.starts_with('/'))?;
+                Some(repo.resolve_path(path).ok()?.key.to_string())
+            });
+            let mut names = [key.to_string(), request.url.clone()].into_iter().chain(in_lists);
+            let known = names.find_map(|name| known.get(&comparable_url(&name)));
             let is_visible = self.audience == Audience::Operator || was_served_from_cache(request);
             known.cloned().or(is_visible.then_some(key))
         };
@@ -100,6 +107,14 @@ impl LocalSearch<'_> {
             }
         }
         files.into_values().collect()
+    }
+
+    /// Returns the base URL of each mirror in a mirror list, without its final slash.
+    fn listed_mirrors(&self) -> Vec<(String, Arc<KnownRepository>)> {
+        let mirrors_of = |repo: Arc<KnownRepository>| {
+            repo.mirrors().into_iter().map(move |mirror| (mirror.as_str().trim_end_matches('/').into(), repo.clone()))
+        };
+        self.repos.repositories_with_mirror_lists().into_iter().flat_map(mirrors_of).collect()
     }
 
     fn logged_requests(&self, keyword: &str, is_match: impl Fn(&LoggedRequest) -> bool) -> Vec<LoggedRequest> {
