@@ -91,14 +91,17 @@ use_list_entry() {
 }
 
 # Adds the digest of the metalink's newest repomd.xml to the node's URL. A node with that version then does not download
-# the metalink too. Without a stage, the URL could outlive this command. A saved metalink can be outdated.
-# Reads $stage, $saved_list, $list_key, $list_text. Sets $at.
+# the metalink too. Any other node first asks this machine's first mirror, because its own may have only an alternate.
+# Without a stage, the URL could outlive this command. A saved metalink can be outdated.
+# Reads $stage, $saved_list, $list_key, $list_text, $upstream_urls. Sets $at, $server.
 state_repomd_digest() {
   newest=${list_text%%'<mm0:alternates'*}
   case ${stage:+hook}$saved_list:$list_key:$newest in hook:metalink:*'<hash type="sha256">'*) ;; *) return 0 ;; esac
   newest=${newest#*'<hash type="sha256">'} && newest=${newest%%<*}
   case ${#newest}:$newest in 64:*[!0-9a-f]*) return 0 ;; 64:*) ;; *) return 0 ;; esac
   case $at in *\?*) at="$at&imirror-repomd=$newest" ;; *) at="$at?imirror-repomd=$newest" ;; esac
+  server_of "${upstream_urls%%"$newline"*}"
+  case ${server#*://} in *[!A-Za-z0-9.:-]*) ;; *) at="$at&imirror-mirror=${server#*://}" ;; esac
 }
 
 # Makes the node the only source of a repository whose list this machine cannot download. Fails if a mirror works for

@@ -185,6 +185,14 @@ fn parse_https_prefixed_path(tail: &str) -> Result<ParsedTarget, Fault> {
 /// The parameter in which a hook states the newest version in the metalink that its client has just downloaded.
 const REPOMD_PARAMETER: &str = "imirror-repomd=";
 
+/// The parameter in which a hook states the `HOST[:PORT]` of the first mirror in that metalink.
+const MIRROR_PARAMETER: &str = "imirror-mirror=";
+
+/// Returns the client's first mirror that the query of a `/-/list/` URL states.
+pub fn stated_first_mirror(query: &str) -> Option<&str> {
+    query.split('&').find_map(|part| part.strip_prefix(MIRROR_PARAMETER))
+}
+
 /// Returns the SHA-256 of `repomd.xml` that the query of a `/-/list/` URL states.
 pub fn stated_repomd_digest(query: &str) -> Option<Digest> {
     Digest::from_hex(Algorithm::Sha256, query.split('&').find_map(|part| part.strip_prefix(REPOMD_PARAMETER))?)
@@ -211,7 +219,8 @@ fn parse_mirror_list_path(target: &str) -> Option<Result<ParsedTarget, Fault>> {
     let parts =
         list_path.iter().rposition(|segment| *segment == "-").map(|at| (&list_path[..at], &list_path[at + 1..]));
     let Some((["http" | "https", host, list @ ..], rest)) = parts else { return Some(Err(malformed())) };
-    let is_for_upstream = |part: &&str| !part.starts_with("countme=") && !part.starts_with(REPOMD_PARAMETER);
+    let is_for_upstream =
+        |part: &&str| !["countme=", REPOMD_PARAMETER, MIRROR_PARAMETER].iter().any(|own| part.starts_with(own));
     let query = query.map(|query| query.split('&').filter(is_for_upstream).collect::<Vec<_>>().join("&"));
     let query = query.filter(|query| !query.is_empty()).map(|query| format!("?{query}")).unwrap_or_default();
     let list = Url::from_parts(list_path[0] == "https", host, &format!("/{}{query}", list.join("/")));

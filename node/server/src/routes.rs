@@ -20,7 +20,7 @@ use imirror_content::rules::access::{
 use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
 use imirror_proxy::hook_target::{HookRun, parse_run};
 use imirror_proxy::target::{
-    ParsedTarget, parse_target, requires_current_repomd, stated_repomd_digest, unknown_path_error,
+    ParsedTarget, parse_target, requires_current_repomd, stated_first_mirror, stated_repomd_digest, unknown_path_error,
     url_for_unqualified_host,
 };
 use imirror_proxy::{
@@ -429,7 +429,13 @@ impl ClientService {
                 request.headers().get(USER_AGENT),
             );
         }
-        let resolved = repo.resolve_path(rest)?;
+        let mut resolved = repo.resolve_path(rest)?;
+        if let Some(first) =
+            request.uri().query().and_then(stated_first_mirror).filter(|_| rest == metalink::REPOMD_PATH)
+        {
+            // A metalink also accepts earlier versions, so the mirror decides whether the client sees an update.
+            resolved.sources.sort_by_key(|mirror| !mirror.authority().eq_ignore_ascii_case(first));
+        }
         if rest == "/" {
             let mut mirrors = repo.mirrors();
             mirrors.sort_by_cached_key(|mirror| self.host_health.known_outage_error(mirror).is_some());

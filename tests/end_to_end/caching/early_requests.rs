@@ -330,6 +330,24 @@ fn digest_from_the_clients_metalink_selects_repomd_for_that_client_alone() {
 }
 
 #[test]
+fn clients_first_mirror_decides_between_the_newest_version_and_an_alternate() {
+    let [lists, lagging, current, unlisted] = [(); 4].map(|()| Origin::start());
+    let [old, new] = [1, 2].map(|revision| repomd_xml(Some(revision), "repodata/primary.xml", b"index").into_bytes());
+    for (mirror, repomd) in [(&lagging, &old), (&current, &new), (&unlisted, &new)] {
+        mirror.put("/repodata/primary.xml", Page::new(b"index".into()));
+        mirror.put(REPOMD_PATH, Page::new(repomd.clone()));
+    }
+    lists.put("/metalink", metalink_page(&[&new, &old], &[lagging.url(""), current.url("")]));
+    let node = Node::start(&["127.0.0.1"], "");
+    let get_repomd = |first: &Origin| {
+        let query = format!("countme=0&imirror-repomd={}&imirror-mirror={}", sha256_hex(&new), first.address());
+        node.get(&format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?{query}", lists.address())).body
+    };
+    assert_eq!([&lagging, &unlisted, &current].map(get_repomd), [&old, &old, &new].map(Vec::clone));
+    assert!(unlisted.all_requests().is_empty() && lists.all_requests().iter().all(|it| it.path == "/metalink"));
+}
+
+#[test]
 fn client_is_left_to_its_mirrors_if_the_nodes_metalink_lacks_its_stated_version() {
     for misbehaviour in [Misbehaviour::None, Misbehaviour::FailsForNodes] {
         let lab = MetalinkFixture::new();
