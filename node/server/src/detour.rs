@@ -50,7 +50,7 @@ pub async fn serve_detour(
             transport.open_tunnel_for_peer(&detour.admit().await?, detour.root.host(), request.port, &hops).await
         };
         let (mut stream, (mut tunnel, _)) = stream.accept_detour_after(open).await?;
-        tokio::io::copy_bidirectional(&mut stream, &mut tunnel).await.ok()?;
+        crate::copying::copy_both_ways(&mut stream, &mut tunnel).await?;
         stream
     } else {
         let connect = async { transport.connect_for_peer(&detour.admit().await?, &detour.root, &hops).await };

@@ -7,6 +7,7 @@ mod body;
 pub mod client;
 mod client_quota;
 mod connection_limit;
+mod copying;
 pub mod detour;
 mod early_requests;
 mod fast_path;

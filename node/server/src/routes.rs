@@ -39,6 +39,7 @@ use imirror_web::{assets, binary, setup};
 use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
 use super::client_quota::CONNECTIONS_PER_CLIENT_MAX;
+use super::copying::copy_both_ways;
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::locations::translate_location;
 use super::meter::{RequestTarget, ResponseRecorder};
@@ -563,8 +564,8 @@ impl ClientService {
             let _slots = (client_slot, tunnel_slot);
             let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
             let mut client = TokioIo::new(upgraded);
-            if let Ok((up, down)) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {
-                telemetry.count_tunnelled_bytes(up + down);
+            if let Some(bytes) = copy_both_ways(&mut client, &mut upstream).await {
+                telemetry.count_tunnelled_bytes(bytes);
             }
         });
         let mut response = ProxyResponse::text(StatusCode::OK, "", Outcome::Tunnel);

@@ -1,19 +1,14 @@
-//! Relays bytes between a client and the central proxy. No buffer is held while both sides keep up, so thousands of
-//! idle tunnels use little memory.
+//! Relays bytes between a client and the central proxy.
 
 use std::future::poll_fn;
-use std::io;
-use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::exchange::MessageBoundaryTracker;
-
-/// Maximum number of bytes that the relay reads from a socket in one call.
-const RELAY_BUFFER_BYTES: usize = 32 * 1024;
+use crate::copying::{CopyStopReason, poll_copy, poll_write_buffered_bytes};
 
 /// Copies bytes in both directions between a client and the central proxy, and holds the bytes that either side has not
 /// accepted yet.
@@ -43,18 +38,6 @@ pub(super) enum RelayOutcome {
     Ambiguous,
     /// One side has closed its connection, or has announced that it will.
     Closed,
-}
-
-/// Why the relay stopped copying bytes from one socket to the other.
-enum CopyStopReason {
-    /// The sender has closed its side of the connection.
-    Ended,
-    /// The sender's connection has failed.
-    Lost,
-    /// Writing to the receiver failed.
-    Refused,
-    /// The client has sent these bytes after the end of its current request.
-    ExcessBytes(Bytes),
 }
 
 impl<'a, C, P> CentralProxyRelay<'a, C, P>
@@ -171,57 +154,4 @@ where
         self.is_sending = false;
         Poll::Pending
     }
-}
-
-/// Copies bytes from `from` to `to` until either would block. `bytes_to_forward` returns how many bytes of each read to
-/// forward, and `unwritten` buffers the bytes that are not written yet.
-fn poll_copy(
-    cx: &mut Context<'_>,
-    unwritten: &mut Bytes,
-    from: &mut (impl AsyncRead + Unpin),
-    to: &mut (impl AsyncWrite + Unpin),
-    mut bytes_to_forward: impl FnMut(&[u8]) -> usize,
-) -> Poll<CopyStopReason> {
-    loop {
-        if ready!(poll_write_buffered_bytes(cx, unwritten, to)).is_err() {
-            return Poll::Ready(CopyStopReason::Refused);
-        }
-        let mut buffer = [MaybeUninit::uninit(); RELAY_BUFFER_BYTES];
-        let mut read_buf = ReadBuf::uninit(&mut buffer);
-        if ready!(Pin::new(&mut *from).poll_read(cx, &mut read_buf)).is_err() {
-            return Poll::Ready(CopyStopReason::Lost);
-        }
-        let read = read_buf.filled();
-        if read.is_empty() {
-            return Poll::Ready(CopyStopReason::Ended);
-        }
-        let (forwarded, excess) = read.split_at(bytes_to_forward(read));
-        if !forwarded.is_empty() {
-            let sent = match Pin::new(&mut *to).poll_write(cx, forwarded) {
-                Poll::Ready(Ok(sent)) => sent,
-                Poll::Ready(Err(_)) => return Poll::Ready(CopyStopReason::Refused),
-                Poll::Pending => 0,
-            };
-            if sent < forwarded.len() {
-                *unwritten = Bytes::copy_from_slice(&forwarded[sent..]);
-            }
-        }
-        if !excess.is_empty() {
-            return Poll::Ready(CopyStopReason::ExcessBytes(Bytes::copy_from_slice(excess)));
-        }
-    }
-}
-
-fn poll_write_buffered_bytes(
-    cx: &mut Context<'_>,
-    unwritten: &mut Bytes,
-    to: &mut (impl AsyncWrite + Unpin),
-) -> Poll<io::Result<()>> {
-    while !unwritten.is_empty() {
-        match ready!(Pin::new(&mut *to).poll_write(cx, unwritten))? {
-            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-            sent => unwritten.advance(sent),
-        }
-    }
-    Poll::Ready(Ok(()))
 }
