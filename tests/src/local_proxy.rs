@@ -1,6 +1,7 @@
 //! Runs `imirror client proxy` as a process.
 
 use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -9,7 +10,7 @@ use imirror_common::node_list::{FIXED_LIST_QUERY, NODE_LIST_PATH, NodeList};
 use imirror_common::site_key::SigningKey;
 use tempfile::TempDir;
 
-use crate::node::{Node, imirror_binary};
+use crate::node::{Node, imirror_binary, reserve_loopback_port};
 use crate::origin::{Misbehaviour, Origin, Page};
 
 /// Starts a server that a local proxy accepts as a node, so that a test can make a node misbehave.
@@ -44,6 +45,7 @@ pub fn start_mock_node() -> Origin {
 pub struct LocalProxy {
     process: Child,
     address: String,
+    hub_address: SocketAddr,
     dir: TempDir,
 }
 
@@ -58,6 +60,8 @@ impl LocalProxy {
         let dir = TempDir::new().unwrap();
         let mut command = Command::new(imirror_binary());
         command.args(["client", "proxy", "--listen", "127.0.0.1:0", "--node", node]);
+        let hub_address = reserve_loopback_port();
+        command.args(["--listen", &format!("huggingface={hub_address}")]);
         command.env_clear().env("SSL_CERT_FILE", authorities).env("CACHE_DIRECTORY", dir.path().join("cache"));
         // Empty values override any proxy in this machine's /etc/environment.
         command.env("https_proxy", "").env("all_proxy", "");
@@ -65,13 +69,18 @@ impl LocalProxy {
         let mut process = command.stdout(Stdio::piped()).stderr(log).spawn().expect("imirror is built");
         let mut line = String::new();
         BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        let proxy = Self { process, address: line.trim().trim_start_matches("Listening on ").to_owned(), dir };
+        let proxy =
+            Self { process, address: line.trim().trim_start_matches("Listening on ").to_owned(), hub_address, dir };
         assert!(!proxy.address.is_empty(), "the local proxy does not start: {}", proxy.log());
         proxy
     }
 
     pub fn address(&self) -> &str {
         &self.address
+    }
+
+    pub fn hub_address(&self) -> SocketAddr {
+        self.hub_address
     }
 
     pub fn log(&self) -> String {

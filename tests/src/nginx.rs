@@ -3,13 +3,14 @@
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command};
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::node::reserve_loopback_port;
 use crate::tls::CertificateAuthority;
 use crate::wait::wait_until;
 
-/// A single-process nginx in a temporary directory. It is killed when dropped.
+/// An nginx in a temporary directory. It ends when it is dropped.
 pub struct Nginx {
     dir: TempDir,
     address: SocketAddr,
@@ -29,6 +30,9 @@ pub struct LoggedRequest {
     pub path: String,
 }
 
+const ONE_PROCESS: &str = "master_process off;";
+const WORKER_FOR_EACH_CORE: &str = "worker_processes auto; user root;";
+
 const BENCHMARK_DIRECTIVES: &str = "access_log off; keepalive_requests 1000000;";
 
 /// Enables the access log that [`Nginx::requests`] reads, and defines the zone `visitors` for `limit_conn`.
@@ -38,30 +42,42 @@ const MIRROR_DIRECTIVES: &str = "limit_conn_zone $binary_remote_addr zone=visito
 impl Nginx {
     /// Starts a mirror that logs its requests, with these directives in its only `location` block.
     pub fn start_mirror(location: &str) -> Self {
-        Self::start(MIRROR_DIRECTIVES, location, None)
+        Self::start(ONE_PROCESS, MIRROR_DIRECTIVES, location, None)
     }
 
     /// Like [`Self::start_mirror`], but the mirror uses HTTPS and offers HTTP/2. `server` has further directives.
     pub fn start_http2_mirror(authority: &CertificateAuthority, server: &str, location: &str) -> Self {
-        Self::start(&format!("{MIRROR_DIRECTIVES} {server}"), location, Some(authority))
+        Self::start(ONE_PROCESS, &format!("{MIRROR_DIRECTIVES} {server}"), location, Some(authority))
     }
 
     /// Starts a web server with these directives in its only `location` block.
     pub fn start_origin(location: &str) -> Self {
-        Self::start(BENCHMARK_DIRECTIVES, location, None)
+        Self::start(ONE_PROCESS, BENCHMARK_DIRECTIVES, location, None)
     }
 
-    /// Starts a caching proxy for the web server at `origin`.
-    pub fn start_cache(origin: SocketAddr) -> Self {
+    /// Starts a caching proxy for the web server at `origin`. With an `authority`, its clients use TLS.
+    pub fn start_cache(origin: SocketAddr, authority: Option<&CertificateAuthority>) -> Self {
+        Self::start_cache_for("http", origin, authority)
+    }
+
+    /// Starts a caching proxy for another one that uses TLS.
+    pub fn start_child_of_cache(parent: SocketAddr) -> Self {
+        Self::start_cache_for("https", parent, None)
+    }
+
+    fn start_cache_for(scheme: &str, origin: SocketAddr, authority: Option<&CertificateAuthority>) -> Self {
         Self::start(
-            &format!("{BENCHMARK_DIRECTIVES} upstream origin {{ server {origin}; keepalive 8; }}"),
-            "proxy_pass http://origin; proxy_http_version 1.1; proxy_set_header Connection '';
-             proxy_cache packages; proxy_cache_valid 30d;",
-            None,
+            WORKER_FOR_EACH_CORE,
+            &format!("{BENCHMARK_DIRECTIVES} upstream origin {{ server {origin}; keepalive 16; }}"),
+            &format!(
+                "proxy_pass {scheme}://origin; proxy_http_version 1.1; proxy_set_header Connection '';
+                 proxy_cache packages; proxy_cache_valid 30d;"
+            ),
+            authority,
         )
     }
 
-    fn start(http_directives: &str, location: &str, authority: Option<&CertificateAuthority>) -> Self {
+    fn start(processes: &str, http_directives: &str, location: &str, authority: Option<&CertificateAuthority>) -> Self {
         let address = reserve_loopback_port();
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().display();
@@ -70,7 +86,7 @@ impl Nginx {
             format!("ssl http2; ssl_certificate {path}/server.pem; ssl_certificate_key {path}/server.pem")
         });
         let config = format!(
-            "daemon off; master_process off; pid {path}/pid; error_log {path}/error.log; events {{ worker_connections 4096; }}
+            "daemon off; {processes} pid {path}/pid; error_log {path}/error.log; events {{ worker_connections 4096; }}
              http {{
                  sendfile on; tcp_nopush on;
                  client_body_temp_path {path}/body; proxy_temp_path {path}/proxy;
@@ -122,7 +138,8 @@ impl Nginx {
 
 impl Drop for Nginx {
     fn drop(&mut self) {
-        self.process.kill().unwrap();
+        // After SIGKILL, the workers would keep running.
+        kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
         self.process.wait().unwrap();
     }
 }

@@ -317,3 +317,12 @@ fn send_short_response(
     let text = if request.method == "HEAD" { "" } else { text };
     stream.write_all((response + text).as_bytes())
 }
+
+/// Returns an image layer: an archive that contains one file.
+pub fn layer_archive(data: &[u8]) -> Vec<u8> {
+    let dir = tempfile::TempDir::new().unwrap();
+    std::fs::write(dir.path().join("data"), data).unwrap();
+    let packed =
+        std::process::Command::new("tar").args(["--format=ustar", "-c", "-C"]).arg(dir.path()).arg("data").output();
+    packed.expect("tar").stdout
+}

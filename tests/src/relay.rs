@@ -2,7 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
+
+use tempfile::TempDir;
+
+use crate::binary::imirror_binary;
+use crate::run_command;
 
 /// A relay on the loopback address that records what its clients send. It runs until the test process exits.
 pub struct RecordingRelay {
@@ -75,4 +81,26 @@ pub fn relay_connection(mut client: &TcpStream, mut server: &TcpStream, observe:
         let _ = std::io::copy(&mut server, &mut client);
         let _ = client.shutdown(Shutdown::Both);
     });
+}
+
+/// `imirror client relay` for a fixed list of nodes. Its owner ends with this value, because the owner's input is then closed.
+pub struct RunningRelay {
+    pub address: String,
+    pub owner: Child,
+    _settings: TempDir,
+}
+
+impl RunningRelay {
+    pub fn start(nodes: &[String]) -> Self {
+        let settings = TempDir::new().unwrap();
+        let site = run_command(Command::new(imirror_binary()).args(["client", "pin", "--fixed"]).args(nodes));
+        std::fs::write(settings.path().join("site"), site).unwrap();
+        // The relay reads the file again after it has dropped root.
+        run_command(Command::new("chmod").args(["-R", "a+rX"]).arg(settings.path()));
+        let owner = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let mut relay = Command::new(imirror_binary());
+        relay.args(["client", "relay", "--owner", &owner.id().to_string(), "--directory"]).arg(settings.path());
+        let address = run_command(&mut relay).split(' ').next().unwrap().to_owned();
+        Self { address, owner, _settings: settings }
+    }
 }

@@ -178,10 +178,14 @@ print(f'{digest[:2]}/{digest[2:4]}/{digest[4:]}', end='')
 
 /// Returns a wheel and its path on the index.
 pub fn build_wheel(name: &str) -> (Vec<u8>, String) {
+    build_wheel_with_data(name, &pseudo_random_bytes(1, 400_000))
+}
+
+pub fn build_wheel_with_data(name: &str, content: &[u8]) -> (Vec<u8>, String) {
     let dir = TempDir::new().unwrap();
     let data = dir.path().join("data");
     let target = dir.path().join("wheel");
-    std::fs::write(&data, pseudo_random_bytes(1, 400_000)).unwrap();
+    std::fs::write(&data, content).unwrap();
     let output =
         Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
     assert!(output.status.success(), "{output:?}");

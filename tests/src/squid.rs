@@ -10,7 +10,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::http::{Connection, Response, request_on_connection};
-use crate::node::{Node, imirror_binary, reserve_loopback_port};
+use crate::node::{Node, cpu_time, imirror_binary, reserve_loopback_port};
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// Debian installs Squid here, which is not in every user's `PATH`.
@@ -121,6 +121,10 @@ impl Squid {
         &self.address
     }
 
+    pub fn pid(&self) -> u32 {
+        self.process.as_ref().expect("Squid runs").id()
+    }
+
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -156,11 +160,7 @@ impl Squid {
 
     /// Returns Squid's CPU time in seconds, excluding its helper processes.
     pub fn cpu_seconds(&self) -> f64 {
-        let pid = self.process.as_ref().unwrap().id();
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-        let fields: Vec<&str> = stat.rsplit(") ").next().unwrap().split(' ').collect();
-        let ticks: f64 = fields[11..13].iter().map(|ticks| ticks.parse::<f64>().unwrap()).sum();
-        ticks / rustix::param::clock_ticks_per_second() as f64
+        cpu_time(self.pid()).as_secs_f64()
     }
 
     /// Returns the path of a copy of the `imirror` binary that Squid's user can execute.

@@ -9,7 +9,7 @@ use imirror_tests::http::Response;
 use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
-use imirror_tests::registry::{Misbehaviour, Registry};
+use imirror_tests::registry::{Misbehaviour, Registry, layer_archive};
 use imirror_tests::site::{configure_site_node, live_node_count, start_site_with_one_full_disk};
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
@@ -359,14 +359,6 @@ fn registry_responds_over_tls_too() {
     let mut curl = Command::new("curl");
     curl.args(["-qsk", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}"]);
     assert_eq!(imirror_tests::run_command(curl.arg(format!("https://{}/v2/", node.address()))), "200");
-}
-
-/// Returns an image layer: an archive that contains one file.
-fn layer_archive(data: &[u8]) -> Vec<u8> {
-    let dir = TempDir::new().unwrap();
-    std::fs::write(dir.path().join("data"), data).unwrap();
-    let packed = Command::new("tar").args(["--format=ustar", "-c", "-C"]).arg(dir.path()).arg("data").output();
-    packed.expect("tar").stdout
 }
 
 const REGISTRY_HOST: &str = "registry.example.org";

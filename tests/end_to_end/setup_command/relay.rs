@@ -1,49 +1,26 @@
 //! Tests `imirror client relay`, through which the hooks reach a node.
 
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use imirror_tests::binary::imirror_binary;
 use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::relay::RecordingRelay;
+use imirror_tests::pseudo_random_bytes;
+use imirror_tests::relay::{RecordingRelay, RunningRelay};
 use imirror_tests::site::start_site;
 use imirror_tests::wait::wait_until;
-use imirror_tests::{pseudo_random_bytes, run_command};
-use tempfile::TempDir;
 
 const PACKAGE_PATH: &str = "/pool/main/s/secret/secret_1_all.deb";
 
-/// A relay for a fixed list of nodes. Its owner ends with this value, because the owner's input is then closed.
-struct RunningRelay {
-    address: String,
-    owner: Child,
-    _settings: TempDir,
+fn get_package(relay: &RunningRelay, origin: &Origin, headers: &[&str]) -> Response {
+    request(&relay.address, "GET", &format!("/{}{PACKAGE_PATH}", origin.address()), &relay.address, headers)
 }
 
-impl RunningRelay {
-    fn start(nodes: &[String]) -> Self {
-        let settings = TempDir::new().unwrap();
-        let site = run_command(Command::new(imirror_binary()).args(["client", "pin", "--fixed"]).args(nodes));
-        std::fs::write(settings.path().join("site"), site).unwrap();
-        // The relay reads the file again after it has dropped root.
-        run_command(Command::new("chmod").args(["-R", "a+rX"]).arg(settings.path()));
-        let owner = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        let mut relay = Command::new(imirror_binary());
-        relay.args(["client", "relay", "--owner", &owner.id().to_string(), "--directory"]).arg(settings.path());
-        let address = run_command(&mut relay).split(' ').next().unwrap().to_owned();
-        Self { address, owner, _settings: settings }
-    }
-
-    fn get_package(&self, origin: &Origin, headers: &[&str]) -> Response {
-        request(&self.address, "GET", &format!("/{}{PACKAGE_PATH}", origin.address()), &self.address, headers)
-    }
-
-    fn send_package_request(&self, origin: &Origin) -> Connection {
-        let mut connection = Connection::open(&self.address);
-        connection.send(&format!("GET /{}{PACKAGE_PATH} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address(), self.address));
-        connection
-    }
+fn send_package_request(relay: &RunningRelay, origin: &Origin) -> Connection {
+    let mut connection = Connection::open(&relay.address);
+    connection.send(&format!("GET /{}{PACKAGE_PATH} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address(), relay.address));
+    connection
 }
 
 fn read_in_subdirectories(directory: &str, name: &str) -> impl Iterator<Item = String> {
@@ -64,10 +41,10 @@ fn relay_delivers_a_miss_a_hit_and_a_range_through_a_forwarded_port_without_show
     let node = Node::start(&[origin.address()], "");
     let link = RecordingRelay::start(node.address().parse().unwrap());
     let relay = RunningRelay::start(&[link.address().to_string()]);
-    assert!(relay.get_package(&origin, &[]).body == bytes);
+    assert!(get_package(&relay, &origin, &[]).body == bytes);
     node.wait_for_objects(1);
-    assert!(relay.get_package(&origin, &[]).body == bytes);
-    assert!(relay.get_package(&origin, &["Range: bytes=70001-2000000"]).body == bytes[70_001..=2_000_000]);
+    assert!(get_package(&relay, &origin, &[]).body == bytes);
+    assert!(get_package(&relay, &origin, &["Range: bytes=70001-2000000"]).body == bytes[70_001..=2_000_000]);
     assert_eq!(origin.body_bytes_sent(PACKAGE_PATH), bytes.len());
     assert!(link.has_seen_only_tls() && !link.sent_text().concat().contains("secret"));
 }
@@ -102,7 +79,7 @@ fn relay_resets_the_connections_of_a_frozen_node_and_continues_with_the_next_nod
     wait_until(|| read_in_subdirectories(&threads, "stat").all(|line| line.contains(") T ")));
     connection.send(probe);
     assert!(connection.read_head().is_none());
-    assert!(relay.get_package(&origin, &[]).body == bytes);
+    assert!(get_package(&relay, &origin, &[]).body == bytes);
 }
 
 #[test]
@@ -128,7 +105,7 @@ fn relay_waits_for_a_node_whose_mirror_is_silent() {
     let node = Node::start(&[origin.address()], "");
     let link = RecordingRelay::start(node.address().parse().unwrap());
     let relay = RunningRelay::start(&[link.address().to_string()]);
-    let mut connection = relay.send_package_request(&origin);
+    let mut connection = send_package_request(&relay, &origin);
     wait_until(|| !origin.requests(PACKAGE_PATH).is_empty());
     // Four tests of the node take longer than it takes to give up a dead one.
     let connections = link.sent_text().len();
