@@ -53,12 +53,15 @@ impl Caches {
 pub(crate) fn measure_hits(rounds: usize) {
     let caches = Caches::start();
     print_heading(&[&["hits per second; per CPU second"], &COLUMNS[..]].concat());
-    for (packages, count, connections) in [(SMALL, 2000, 16), (SMALL, 2000, 512), (LARGE, 1, 8)] {
-        for (name, ours, nginx, theirs) in caches.routes() {
+    // wrk would spend its whole time on 512 handshakes, so that load takes only the first route.
+    for (packages, count, connections, routes) in [(SMALL, 2000, 16, 4), (SMALL, 2000, 512, 1), (LARGE, 1, 8, 4)] {
+        for (name, ours, nginx, theirs) in caches.routes().into_iter().take(routes) {
             let hits = |route: &Route, pid| sample(&[pid], || route.repeat_requests(packages, count, connections));
             for route in [&ours, &theirs] {
-                route.download(packages, 0..count, 16);
+                // The second pass opens the cached files.
+                (0..2).for_each(|_| _ = route.download(packages, 0..count, 16));
             }
+            wait_for_disk();
             let label = format!("{}, {connections} connections, {name}", packages.label);
             compare(&label, packages.unit, rounds, || hits(&ours, caches.node.pid()), || hits(&theirs, nginx.pid()));
         }
@@ -128,11 +131,16 @@ fn purge(node: &Node, mirror: &Mirror, packages: Packages) {
     ]));
 }
 
-/// A hypervisor may take back a guest's free memory, and a page that returns can cost more than the miss that fills it.
-/// This function therefore uses the memory that the next miss gets, after the previous one has reached the disk.
-fn prepare_memory() {
-    std::thread::sleep(Duration::from_millis(300));
+/// Lets the caches write their indexes and files, which would slow down the next measurement.
+fn wait_for_disk() {
+    std::thread::sleep(Duration::from_millis(500));
     run_command(&mut Command::new("sync"));
+}
+
+/// A hypervisor may take back a guest's free memory, and a page that returns can cost more than the miss that fills it.
+/// This function therefore uses the memory that the next miss gets.
+fn prepare_memory() {
+    wait_for_disk();
     let mut file = tempfile::tempfile().unwrap();
     let piece = vec![1; 1 << 20];
     (0..4 * LARGE.bytes / piece.len()).for_each(|_| file.write_all(&piece).unwrap());

@@ -39,7 +39,7 @@ pub(crate) fn measure(rounds: usize) {
     let hub = run_command(language_tool("python").env_clear().args(["-c", print_hub]));
     use_hosts_file(dir.path(), &format!("127.0.0.1 localhost {hub}\n127.0.0.2 {REGISTRY_HOST}\n"));
 
-    let vendor = Vendor::start(Proof::Password);
+    let vendor = Vendor::start_on(listen("127.0.0.1", 0), "127.0.0.1", Proof::Password);
     let account = vendor.issue("site");
     let node = Node::new(reserve_loopback_port(), &["127.0.0.0/8"], &account.settings("127.0.0.0/8"));
     let node = start_node(node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap()));
@@ -82,9 +82,9 @@ impl Bench {
     }
 
     fn pull_images(&self) {
-        let listen = |port| TcpListener::bind(("127.0.0.2", port)).unwrap();
+        let [registry, blobs] = [443, 8443].map(|port| listen("127.0.0.2", port));
         let names = [REGISTRY_HOST, &format!("{REGISTRY_HOST}:8443")];
-        let registry = Registry::start_on(listen(443), listen(8443), names, &self.authority, REGISTRY_HOST);
+        let registry = Registry::start_on(registry, blobs, names, &self.authority, REGISTRY_HOST);
         for megabytes in [3, 300] {
             let image = format!("lab/a:{megabytes}");
             registry.push_image(&image, layer_archive(&pseudo_random_bytes(2, megabytes * MEGABYTE)));
@@ -105,7 +105,8 @@ impl Bench {
     }
 
     fn install_wheels(&self) {
-        let origin = Origin::start_tls(self.authority.server_config("127.0.0.1", (2000, 2100)));
+        let origin =
+            Origin::start_tls_on(listen("127.0.0.1", 0), self.authority.server_config("127.0.0.1", (2000, 2100)));
         for (count, size, label) in
             [(20, 100_000, "pip, 20 wheels of 100 kB"), (1, 200 * MEGABYTE, "pip, a wheel of 200 MB")]
         {
@@ -131,7 +132,7 @@ impl Bench {
     }
 
     fn download_models(&self, hub: &str) {
-        let listener = TcpListener::bind("127.0.0.1:443").unwrap();
+        let listener = listen("127.0.0.1", 443);
         let origin = Origin::start_tls_on(listener, self.authority.server_config(hub, (2000, 2100)));
         let piece = pseudo_random_bytes(4, MEGABYTE);
         let commit = "1".repeat(40);
@@ -157,6 +158,13 @@ impl Bench {
             });
         }
     }
+}
+
+/// Connections inherit `TCP_NODELAY`, without which the mock servers would delay many responses by 40 ms.
+fn listen(address: &str, port: u16) -> TcpListener {
+    let listener = TcpListener::bind((address, port)).unwrap();
+    rustix::net::sockopt::set_tcp_nodelay(&listener, true).unwrap();
+    listener
 }
 
 fn language_tool(name: &str) -> Command {
