@@ -135,7 +135,9 @@ impl Fetcher {
         if fetch.needs_own_confirmation() {
             return SharedFetchKey::OneRequest(fetch.requester.id());
         }
-        let Some(own) = fetch.deciding_mirror() else { return SharedFetchKey::Content(fetch.key) };
+        // A hook that states its metalink's newest version also puts its own mirror first, which may have another version.
+        let stated = fetch.sources.first().filter(|_| fetch.conditions.is_top_level && fetch.stated_digest.is_some());
+        let Some(own) = fetch.deciding_mirror().or(stated) else { return SharedFetchKey::Content(fetch.key) };
         // Once the client's mirror is known to fail, a request must not join a fetch that still waits for it.
         let mirrors = self.mirror_order.mirrors_to_try(fetch);
         let url = key_on_mirror(own.key_hash(), mirrors.first().unwrap_or(own));

@@ -4,7 +4,7 @@ use imirror_tests::http::{Connection, Response};
 use imirror_tests::metadata::{
     RELEASE_PATH, fetch_metadata, metalink_page, pool_path, publish_arch_repository, publish_deb_repository, repomd_xml,
 };
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::site::{start_site_for_origins, wait_until_all_know_object_count};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
@@ -338,12 +338,25 @@ fn clients_first_mirror_decides_between_the_newest_version_and_an_alternate() {
         mirror.put(REPOMD_PATH, Page::new(repomd.clone()));
     }
     lists.put("/metalink", metalink_page(&[&new, &old], &[lagging.url(""), current.url("")]));
-    let node = Node::start(&["127.0.0.1"], "");
+    let mut node = Node::new(reserve_loopback_port(), &["127.0.0.1"], "").with_env_var("IMIRROR_LOG", "debug");
+    node.run();
     let get_repomd = |first: &Origin| {
         let query = format!("countme=0&imirror-repomd={}&imirror-mirror={}", sha256_hex(&new), first.address());
         node.get(&format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?{query}", lists.address())).body
     };
-    assert_eq!([&lagging, &unlisted, &current].map(get_repomd), [&old, &old, &new].map(Vec::clone));
+    assert_eq!([&lagging, &unlisted].map(get_repomd), [old.clone(), old.clone()]);
+
+    // A client does not join another client's request to the lagging mirror.
+    lagging.put(REPOMD_PATH, Page::new(old).with_misbehaviour(Misbehaviour::NoResponse));
+    let request_count = lagging.requests(REPOMD_PATH).len();
+    std::thread::scope(|scope| {
+        scope.spawn(|| get_repomd(&lagging));
+        node.wait_for(|| lagging.requests(REPOMD_PATH).len() > request_count);
+        assert_eq!(get_repomd(&current), new);
+        assert!(!node.log().contains("joined a pending fetch"));
+        lagging.release_stalled_responses();
+    });
+    assert_eq!(get_repomd(&lagging), new);
     assert!(unlisted.all_requests().is_empty() && lists.all_requests().iter().all(|it| it.path == "/metalink"));
 }
 
