@@ -91,14 +91,14 @@ impl LocalSearch<'_> {
         let listed_mirrors = self.listed_mirrors();
         let file_of_request = |request: &LoggedRequest| {
             let key = cache_key(&Url::parse(&request.url).ok()?);
+            let is_visible = self.audience == Audience::Operator || was_served_from_cache(request);
             // A request through a mirror list is logged with its mirror's URL, but cached under the list's.
-            let in_lists = listed_mirrors.iter().filter_map(|(mirror, repo)| {
+            let in_lists = listed_mirrors.iter().filter(|_| is_visible).filter_map(|(mirror, repo)| {
                 let path = request.url.strip_prefix(mirror).filter(|path| path.starts_with('/'))?;
                 Some(repo.resolve_path(path).ok()?.key.to_string())
             });
             let mut names = [key.to_string(), request.url.clone()].into_iter().chain(in_lists);
             let known = names.find_map(|name| known.get(&comparable_url(&name)));
-            let is_visible = self.audience == Audience::Operator || was_served_from_cache(request);
             known.cloned().or(is_visible.then_some(key))
         };
         for request in self.logged_requests(keyword, |it| is_match(&it.url) && file_of_request(it).is_some()) {
