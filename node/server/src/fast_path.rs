@@ -8,7 +8,8 @@
 //! bytes unchanged. The fast path's parser therefore never has to interpret a complex request the way hyper does.
 //!
 //! This second HTTP server exists because hyper needs more CPU time for the same prepared responses, and more memory
-//! for idle connections. `docs/performance.md` has the benchmarks for hits.
+//! for idle connections. It serves the hooks too, over TLS. Without it, small hits fall behind those of nginx.
+//! `docs/performance.md` has the benchmarks for hits.
 
 use std::future::Future;
 use std::io::{self, IoSlice, Write};
