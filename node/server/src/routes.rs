@@ -434,7 +434,7 @@ impl ClientService {
         if let Some(first) =
             request.uri().query().and_then(stated_first_mirror).filter(|_| rest == metalink::REPOMD_PATH)
         {
-            // A metalink also accepts earlier versions, so the mirror decides whether the client sees an update.
+            // A metalink also accepts an outdated repomd.xml, so a lagging first mirror would hide updates.
             resolved.sources.sort_by_key(|mirror| !mirror.authority().eq_ignore_ascii_case(first));
         }
         if rest == "/" {

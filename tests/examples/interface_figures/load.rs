@@ -13,7 +13,8 @@ use crate::measure::Unit;
 const SECONDS_OF_HITS: u32 = 3;
 const LINE_BYTES: usize = 1024;
 
-/// The mirror has no metadata, which would otherwise confirm the packages. The alternatives write no access log either.
+/// This mirror has no package index, so a node would revalidate each hit unless packages count as immutable. The access
+/// log is off, as it is for nginx.
 pub(crate) const NODE_SETTINGS: &str = "[freshness]\npackage = \"immutable\"\n[log]\naccess = \"off\"\n";
 
 /// Packages of one size, of which the mirror has any number.
@@ -74,7 +75,7 @@ pub(crate) fn start_single_node(more_settings: &str) -> Node {
     start_node(Node::new(reserve_loopback_port(), &["127.0.0.1"], &format!("{NODE_SETTINGS}{more_settings}")))
 }
 
-/// The way by which a client reaches the mirror's files.
+/// The base URL and proxy with which a client requests the mirror's files.
 #[derive(Clone)]
 pub(crate) struct Route {
     /// The URL to which a file's path is appended.
