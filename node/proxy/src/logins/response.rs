@@ -52,13 +52,8 @@ pub(super) fn passed_through(response: UpstreamResponse) -> ProxyResponse {
     let mut headers = headers_for_clients(&response.headers);
     headers.extend(response.headers.get(CONTENT_LENGTH).map(|length| (CONTENT_LENGTH, length.clone())));
     let content = ResponseContent::PassedThrough(Box::new(response.body));
-    ProxyResponse {
-        status: response.status,
-        headers,
-        content,
-        outcome: Outcome::Pass,
-        from: Some(response.via.to_string()),
-    }
+    let from = Some(response.via.to_string());
+    ProxyResponse { status: response.status, headers, content, outcome: Outcome::Pass, from }
 }
 
 fn read_segments(fetch: Arc<Fetch>, segments: RemainingBodySegments) -> BoxStream<'static, Result<Bytes, Fault>> {
