@@ -109,7 +109,7 @@ impl DamageRechecks {
         };
         if root::locate_top_level_metadata(url).is_some() {
             return judge(needed, facts_of_entry(&cached)) == Verdict::Revalidate
-                && self.is_top_level_recheck_due(url, &cached, client, is_package_manager);
+                && self.is_top_level_recheck_due(url, &cached, client, is_package_manager).await;
         }
         let repetition = if is_repeated && is_package_manager && is_examined && cached.size <= SMALL_FILE_BYTES_MAX {
             Repetition::RepeatedSmallFile
@@ -122,10 +122,10 @@ impl DamageRechecks {
         examination.needs_new_download(repetition, self.clock.now())
     }
 
-    fn is_top_level_recheck_due(
+    async fn is_top_level_recheck_due(
         &self,
         url: &Url,
-        cached: &CacheEntry,
+        cached: &Arc<CacheEntry>,
         client: ClientConnection,
         is_package_manager: bool,
     ) -> bool {
@@ -135,7 +135,7 @@ impl DamageRechecks {
         let object = cached.object.0;
         let is_unparsable = self.generations.is_unparsable(&object);
         // A database such as pacman's is large, and parsing it has verified the checksum of its compression format.
-        if !is_unparsable && root::is_own_package_index(url) {
+        if !is_unparsable && root::is_own_package_index(url) && !self.integrity.is_uncompressed_tar(cached).await {
             return false;
         }
         let is_repeated = self.refreshes.table.of_address(client, url).is_some_and(|it| !it.precedes(cached));

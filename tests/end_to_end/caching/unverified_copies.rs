@@ -300,6 +300,18 @@ fn damaged_signature_is_replaced_at_the_second_attempt_at_each_node() {
     }
 }
 
+#[test]
+fn damaged_database_without_compression_is_replaced_at_the_second_attempt() {
+    let (origin, path) = (Origin::start(), "/core/core.db");
+    let node = Node::start(&[origin.address()], "");
+    let description = "printf '%%FILENAME%%\\na-1-1-any.pkg.tar.zst\\n\\n%%CSIZE%%\\n1\\n' >a-1-1/desc";
+    let intact = output_of(&format!("mkdir a-1-1; {description}; tar -c a-1-1/desc"));
+    origin.put(path, Page::new(intact.clone()));
+    cache_damaged(&origin, &node, path, |body| body[524] ^= 1);
+    node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 1);
+    assert!(node.get_with_headers(&origin.url(path), &["User-Agent: pacman/6.0.2"]).body == intact);
+}
+
 const APK: &str = "/v3/main/x86_64/a-1-r0.apk";
 const APK_INDEX: &str = "/v3/main/x86_64/APKINDEX.tar.gz";
 

@@ -4,6 +4,7 @@
 mod archive;
 mod rpm;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use http::header::CONTENT_ENCODING;
@@ -24,6 +25,9 @@ const EXAMINED_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// A longer checksum file is a list of several files.
 const CHECKSUM_FILE_BYTES_MAX: u64 = 512;
+
+/// The place of the word `ustar` in a tar archive.
+const TAR_MAGIC: Range<u64> = 257..262;
 
 const REMEMBERED_COPIES_MAX: usize = 32 * 1024;
 
@@ -64,6 +68,12 @@ impl IntegrityChecker {
             None => self.check_integrity(entry).await,
         };
         Examination { integrity: integrity.unwrap_or(Integrity::Unknown), downloads }
+    }
+
+    /// Returns whether `entry` is a tar archive without compression, so that no checksum covers its content.
+    pub async fn is_uncompressed_tar(&self, entry: &Arc<CacheEntry>) -> bool {
+        let Ok(blob) = self.store.open_blob(entry).await else { return false };
+        blob.len() >= TAR_MAGIC.end && blob.read_bytes(TAR_MAGIC).await.is_ok_and(|magic| magic == "ustar")
     }
 
     async fn check_integrity(&self, entry: &Arc<CacheEntry>) -> Option<Integrity> {
