@@ -76,6 +76,9 @@ const ABBREVIATED: &str = "application/vnd.npm.install-v1+json; q=1.0, applicati
 const JSON: &str = "application/json";
 const BINARY: &str = "application/octet-stream";
 
+/// The start of the header that Java's own HTTP client sends for any file, which therefore states no preference.
+const JAVA_DEFAULT: &str = "text/html, image/gif, image/jpeg, *";
+
 /// The forms, in order of preference. Their labels are stored, and must never change.
 const FORMS: [Form; 5] = [
     Form { label: "npm-gzip", accept: ABBREVIATED, allows_gzip: true },
@@ -105,7 +108,8 @@ impl Form {
     }
 }
 
-/// Returns the URL under which the response to a request is cached, or `None` if its `Accept` header rules out all forms.
+/// Returns the URL under which the response to a request is cached, or `None` if its `Accept` header prefers a type that
+/// no form requests.
 pub fn cache_url_for_request(url: &Url, headers: &HeaderMap) -> Option<Url> {
     if classify_url(url).class.is_repository_content() {
         return Some(url.clone());
@@ -113,15 +117,23 @@ pub fn cache_url_for_request(url: &Url, headers: &HeaderMap) -> Option<Url> {
     let text_of = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let accept = text_of(ACCEPT).unwrap_or("*/*");
     let accepts_gzip = text_of(ACCEPT_ENCODING).is_some_and(|list| list.split(',').any(|it| it.trim() == "gzip"));
-    let mut forms = FORMS.iter().filter(|form| first_media_type(form.accept) == first_media_type(accept));
+    let preferred = if accept.starts_with(JAVA_DEFAULT) { "*/*" } else { preferred_media_type(accept) };
+    let mut forms = FORMS.iter().filter(|form| preferred_media_type(form.accept) == preferred);
     match forms.find(|form| accepts_gzip || !form.allows_gzip) {
         Some(form) => with_own_label(url, form.label),
-        None => accept.contains("*/*").then(|| url.clone()),
+        None => (preferred == "*/*").then(|| url.clone()),
     }
 }
 
-fn first_media_type(accept: &str) -> &str {
-    accept.split([',', ';']).next().unwrap_or_default().trim()
+/// Returns the first of the types with the highest quality. A named type outranks a wildcard of the same quality.
+fn preferred_media_type(accept: &str) -> &str {
+    let ranges = accept.split(',').map(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let media_type = parts.next().unwrap_or_default();
+        (parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()).unwrap_or(1_f32), media_type)
+    });
+    let best = ranges.rev().max_by(|a, b| a.0.total_cmp(&b.0).then((a.1 != "*/*").cmp(&(b.1 != "*/*"))));
+    best.unwrap_or_default().1
 }
 
 /// Upstream's last response for a file that the site does not have. A build needs it again while upstream fails.
@@ -259,7 +271,12 @@ mod tests {
             ("lib", ABBREVIATED, "gzip,deflate", Some("lib?imirror-entry=npm-gzip")),
             ("lib", JSON, "gzip;q=0", Some("lib?imirror-entry=json")),
             ("lib?a=1", BINARY, "gzip", Some("lib?a=1&imirror-entry=binary")),
-            ("lib", "text/html, */*; q=.2", "gzip", Some("lib")),
+            ("lib", "text/html, image/gif, image/jpeg, *; q=.2, */*; q=.2", "gzip", Some("lib")),
+            ("lib", "*/*, text/csv;q=0.5", "gzip", Some("lib")),
+            ("lib", "application/json, text/plain, */*", "", Some("lib?imirror-entry=json")),
+            ("lib", "application/xml, */*;q=0.1", "gzip", None),
+            ("lib", "application/json;q=0.1, application/xml", "gzip", None),
+            ("lib", "*/*, application/xml", "gzip", None),
             ("lib", "text/csv", "gzip", None),
             ("lib/-/lib-1.0.0.tgz", JSON, "gzip", Some("lib/-/lib-1.0.0.tgz")),
         ] {
