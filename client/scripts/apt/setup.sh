@@ -154,11 +154,18 @@ apt_node_stores() { # RELEASE_URL
     *'with the login of this machine') apt_with_node_login "$1" ;;
     *:[0-9]*': '*)
       # apt reports only the status code, so repeat the request to get the node's reason.
-      live_at_node "$1" && request 10 "$at"
-      false
+      live_at_node "$1" && ! request 10 "$at" && [ "$code" = 404 ] && apt_find_flat_index "$1"
       ;;
     *) false ;;
   esac && node_stores "$at"
+}
+
+# Maps the package index of a source without a Release file, such as one from dpkg-scanpackages, to the node.
+# Reads $node. Sets $at, and leaves $why as it is.
+apt_find_flat_index() { # RELEASE_URL
+  for index in Packages.gz Packages.xz Packages; do
+    at_node "${1%/*}/$index" && (request 10 "$at") && return
+  done
 }
 
 # Maps a metadata file of an unsigned HTTPS source to the kind of URL by which apt requests that source's packages.

@@ -152,6 +152,22 @@ fn status_is_silent_about_a_closed_pipe() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn apt_source_without_a_release_file_is_cached_if_it_has_an_index() {
+    let origin = Origin::start();
+    origin.put("/flat/./Packages", Page::new("Package: a\nVersion: 1\nFilename: a_1_all.deb\nSize: 1\n".into()));
+    origin.put("/flat/Packages", origin.page("/flat/./Packages"));
+    let node = Node::start(&[origin.address()], "");
+    for (directory, status) in [("/flat", ""), ("/empty", "6")] {
+        let source = format!("deb [trusted=yes] {} ./\n", origin.url(directory));
+        let client = ClientMachine::with_distribution(ClientDistribution::Stable, &[("/etc/apt/sources.list", source)]);
+        run_setup_script(&client, &node, "apt");
+        let check = "/usr/local/sbin/imirror-setup --status --strict --family apt >/dev/null 2>&1 || printf $?";
+        assert_eq!(client.sh(check), status, "{directory}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn unintended_bypass_is_reported_to_the_node_and_fails_strict_status_until_it_is_excluded() {
     let [origin, forbidden] = [Origin::start(), Origin::start()];
     origin.put("/repodata/repomd.xml", Page::new("<repomd/>".into()));
