@@ -179,6 +179,11 @@ fn another_installation_changes_only_what_it_names_and_a_failed_one_changes_noth
     let output = machine.shell("imirror install --state-dir /srv/state --cache-size 900TiB");
     assert!(output.contains("Note: /srv/new cache has space for only"), "{output}");
     assert_eq!(site(), earlier_site);
+
+    let output = machine.shell("imirror install --state-dir /srv/next");
+    assert!(output.contains("no longer uses /srv/state"), "{output}");
+    let output = machine.shell("ln -s next /srv/link; imirror install --state-dir /srv/link");
+    assert!(!output.contains("no longer uses"), "{output}");
 }
 
 #[test]

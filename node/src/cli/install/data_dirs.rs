@@ -51,6 +51,16 @@ impl DataDir {
     }
 }
 
+/// Names the `old` state directory if it still has the site's secrets after a move, because `uninstall` will not find it.
+/// The directory is not deleted, since only it has the history and the signing keys of earlier tokens.
+pub(super) fn note_about_moved_state(old: &Path, new: &Path) -> Option<String> {
+    let has_secrets = ["token", "site.keys"].iter().any(|name| old.join(name).exists());
+    (has_secrets && old.canonicalize().ok() != new.canonicalize().ok()).then(|| {
+        let old = old.display();
+        format!("Note: the node no longer uses {old}, which still has the site's token and keys. Delete them there.\n")
+    })
+}
+
 /// Lists the directories that exist, for a message.
 pub(super) fn list_existing(dirs: &[DataDir]) -> Vec<String> {
     let mut paths: Vec<_> =

@@ -248,8 +248,8 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
     // The lock makes the unit that starts with the node leave the setup to this command, which shows its messages.
     let client_setup_lock = options.workstation.then(workstation::lock_client_setup).transpose()?;
     // A node with a new state directory stays in its site.
-    let moved_token =
-        if planned.state_dir != loaded.config.state_dir { loaded.config.site.token.clone() } else { None };
+    let old_state_dir = loaded.config.state_dir.clone();
+    let moved_token = if planned.state_dir != old_state_dir { loaded.config.site.token.clone() } else { None };
     let previous = StateBeforeInstall::capture(loaded, custom_dirs.as_deref().unwrap_or_default());
     let mut replaced = ReplacedFiles::default();
     let mut takeover = None;
@@ -309,6 +309,7 @@ fn install_service(command: &Command, options: &InstallArgs, flags: &CommandLine
                 Some(loaded.all_warnings().iter().map(|warning| format!("Warning: {warning}\n")).collect()),
                 settings::cache_size_note(flags, &loaded.config),
                 takeover_report,
+                data_dirs::note_about_moved_state(&old_state_dir, &loaded.config.state_dir),
                 skipped_user.map(|user| options.takeover_hint(&user) + "\n"),
             ];
             if client_setup_lock.is_some() {
