@@ -80,6 +80,7 @@ map_list_within() { # CONNECT_SECONDS SECONDS
 use_list_entry() {
   at=$list_on_node
   state_repomd_digest
+  state_first_mirror
   # This keeps the node from serving an old copy under the list's URL, which already has a query.
   [ -z "$is_service" ] || at="$at&imirror-repomd=current"
   # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
@@ -91,17 +92,24 @@ use_list_entry() {
 }
 
 # Adds the digest of the metalink's newest repomd.xml to the node's URL. A node with that version then does not download
-# the metalink too. Any other node first asks this machine's first mirror, because its own may have only an alternate.
-# Without a stage, the URL could outlive this command. A saved metalink can be outdated.
-# Reads $stage, $saved_list, $list_key, $list_text, $upstream_urls. Sets $at, $server.
+# the metalink too. Without a stage, the URL could outlive this command. A saved metalink can be outdated.
+# Reads $stage, $saved_list, $list_key, $list_text. Sets $at.
 state_repomd_digest() {
   newest=${list_text%%'<mm0:alternates'*}
   case ${stage:+hook}$saved_list:$list_key:$newest in hook:metalink:*'<hash type="sha256">'*) ;; *) return 0 ;; esac
   newest=${newest#*'<hash type="sha256">'} && newest=${newest%%<*}
   case ${#newest}:$newest in 64:*[!0-9a-f]*) return 0 ;; 64:*) ;; *) return 0 ;; esac
   case $at in *\?*) at="$at&imirror-repomd=$newest" ;; *) at="$at?imirror-repomd=$newest" ;; esac
+}
+
+# Adds the first mirror of this machine's metalink to the node's URL. The node then serves an alternate only from that
+# mirror, because another one may lag. Otherwise dnf gets the newest version, or continues with its own mirrors.
+# Reads $list_key, $list_text, $upstream_urls. Sets $at, $server.
+state_first_mirror() {
+  [ "$list_key" = metalink ] && [ -n "$list_text" ] || return 0
   server_of "${upstream_urls%%"$newline"*}"
-  case ${server#*://} in *[!A-Za-z0-9.:-]*) ;; *) at="$at&imirror-mirror=${server#*://}" ;; esac
+  case ${server#*://} in *[!A-Za-z0-9._:-]*) server='' ;; esac
+  at="$at&imirror-mirror=${server#*://}"
 }
 
 # Makes the node the only source of a repository whose list this machine cannot download. Fails if a mirror works for

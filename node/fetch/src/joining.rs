@@ -12,6 +12,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either, FusedFuture, select};
 use imirror_base::os::{tasks, turns};
+use imirror_content::KeyHash;
 use imirror_protocol::download::{Standing, timeouts};
 use imirror_store::Store;
 use imirror_upstream::HostHealth;
@@ -135,9 +136,10 @@ impl Fetcher {
         if fetch.needs_own_confirmation() {
             return SharedFetchKey::OneRequest(fetch.requester.id());
         }
-        // A hook that states its metalink's newest version also puts its own mirror first, which may have another version.
-        let stated = fetch.sources.first().filter(|_| fetch.conditions.is_top_level && fetch.stated_digest.is_some());
-        let Some(own) = fetch.deciding_mirror().or(stated) else { return SharedFetchKey::Content(fetch.key) };
+        if let Some(stated) = &fetch.stated_mirror {
+            return SharedFetchKey::OwnSources { content: fetch.key, url: KeyHash::of(stated.as_bytes()) };
+        }
+        let Some(own) = fetch.deciding_mirror() else { return SharedFetchKey::Content(fetch.key) };
         // Once the client's mirror is known to fail, a request must not join a fetch that still waits for it.
         let mirrors = self.mirror_order.mirrors_to_try(fetch);
         let url = key_on_mirror(own.key_hash(), mirrors.first().unwrap_or(own));

@@ -89,7 +89,7 @@ pub use handles::{FetchOptions, NodeHandles};
 pub use integrity::IntegrityChecker;
 pub use joining::Fetcher;
 pub use leases::version_id_from_validators;
-pub use mirror_client::listed_version::find_listed_version;
+pub use mirror_client::listed_version::{FoundVersion, find_listed_version};
 pub use mirror_client::{MirrorClient, read_small_response};
 pub use mirror_order::MirrorOrder;
 pub use mismatches::{ChecksumMismatches, FileMismatch};

@@ -78,6 +78,7 @@ impl FetchPlanner {
             conditions,
             needed,
             stated_digest: None,
+            stated_mirror: None,
             cached: None,
             trusts_dates: true,
             is_retry: false,

@@ -54,6 +54,9 @@ pub struct FetchRequest {
     pub needed: Requirement,
     /// The digest that the client has stated. It is only a claim, so it never judges a copy.
     pub stated_digest: Option<Digest>,
+    /// The `HOST[:PORT]` of the first mirror in the client's own metalink, to which the client can fall back. It is set
+    /// only for `repomd.xml`.
+    pub stated_mirror: Option<Box<str>>,
     /// The stored copy to revalidate.
     pub cached: Option<Arc<CacheEntry>>,
     /// The inputs of `plan`, apart from `needed`. They change only through this type's methods, which update the
@@ -154,6 +157,13 @@ impl FetchRequest {
             [only] => Some(only),
             _ => self.named_mirror.as_ref(),
         }
+    }
+
+    /// Returns whether the client has stated a first mirror, and `mirror` is another one.
+    pub fn is_other_than_stated_mirror(&self, mirror: &Url) -> bool {
+        self.stated_mirror.as_ref().is_some_and(|stated| {
+            !Url::from_parts(mirror.is_https(), stated, "/").is_ok_and(|stated| is_same_origin(&stated, mirror))
+        })
     }
 
     /// Returns whether the mirrors share this file's cache key, although each can have another version.

@@ -82,6 +82,7 @@ mod tests {
                 line: None,
                 client: None,
                 stated_digest: None,
+                stated_mirror: None,
                 needs_new_confirmation: false,
                 requester: Requester::for_tests(),
             };

@@ -38,6 +38,8 @@ pub struct ClientRequest {
     pub client: Option<ClientConnection>,
     /// The digest that the client expects of a package or of `repomd.xml`, if it has stated one.
     pub stated_digest: Option<Digest>,
+    /// See [`FetchRequest::stated_mirror`].
+    pub stated_mirror: Option<Box<str>>,
     /// Whether a confirmation counts only if it is requested after this request has arrived. This is set for the
     /// metadata that a hook requests.
     pub needs_new_confirmation: bool,
@@ -99,6 +101,7 @@ impl ClientRequest {
             trusts_dates,
             requester: self.requester.clone(),
             stated_digest: self.stated_digest.clone(),
+            stated_mirror: self.stated_mirror.clone(),
             is_for_hook: self.needs_new_confirmation,
             ..fetch.for_client_of(self.named_mirror())
         }

@@ -104,6 +104,7 @@ impl ProxyWithUpstream {
             line: None,
             client: None,
             stated_digest: None,
+            stated_mirror: None,
             needs_new_confirmation: false,
             requester: Requester::for_tests(),
         }

@@ -430,13 +430,7 @@ impl ClientService {
                 request.headers().get(USER_AGENT),
             );
         }
-        let mut resolved = repo.resolve_path(rest)?;
-        if let Some(first) =
-            request.uri().query().and_then(stated_first_mirror).filter(|_| rest == metalink::REPOMD_PATH)
-        {
-            // A metalink also accepts an outdated repomd.xml, so a lagging first mirror would hide updates.
-            resolved.sources.sort_by_key(|mirror| !mirror.authority().eq_ignore_ascii_case(first));
-        }
+        let resolved = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
             mirrors.sort_by_cached_key(|mirror| self.host_health.known_outage_error(mirror).is_some());
@@ -504,8 +498,12 @@ impl ClientService {
         let route = file.route;
         let named = file.named.clone();
         let stated_repomd = request.extensions().get::<StatedRepomd>().cloned();
-        let refuses_old_copy = route == Route::MirrorList && request.uri().query().is_some_and(requires_current_repomd);
+        let list_query = request.uri().query().filter(|_| route == Route::MirrorList);
+        let refuses_old_copy = list_query.is_some_and(requires_current_repomd);
+        let stated_mirror = list_query.and_then(stated_first_mirror).map(Box::from);
         let (mut client_request, body) = self.admit_client_request(request, file.upstream_url(), file, recorder)?;
+        client_request.stated_mirror =
+            stated_mirror.filter(|_| client_request.key.path().ends_with(metalink::REPOMD_PATH));
         let is_upload = matches!(client_request.method, Method::PUT | Method::PATCH | Method::DELETE);
         if is_upload && self.repos.is_read_only(&client_request.key) {
             let text = "This repository has `read_only = true` on the node. Deploy to upstream's own URL.\n";
@@ -646,6 +644,7 @@ impl ClientService {
             line,
             client,
             stated_digest,
+            stated_mirror: None,
             needs_new_confirmation: false,
             requester,
         };

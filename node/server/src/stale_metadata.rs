@@ -138,12 +138,14 @@ impl ClientService {
         ProxyResponse::text(StatusCode::BAD_GATEWAY, format!("Bad Gateway\n\n{message}\n"), Outcome::Error)
     }
 
-    /// Returns whether the node could not look for the version that the client's own metalink names. dnf would accept an
+    /// Returns whether the node could not get the version that the client's own metalink names. dnf would accept an
     /// older one as an alternate, and not try its mirrors.
     fn may_hide_stated_version(&self, request: &ClientRequest, response: &ProxyResponse) -> bool {
         let repo = self.repos.find_by_repomd_url(&request.key);
-        let Some((digest, repo)) = request.stated_digest.as_ref().zip(repo) else { return false };
-        response.delivers_file() && (response.outcome == Outcome::Stale || repo.metalink_lacks(digest))
+        let stated = request.stated_digest.as_ref().zip(repo);
+        let has_own_metalink = stated.is_some() || request.stated_mirror.is_some();
+        let is_unknown = stated.is_some_and(|(digest, repo)| repo.metalink_lacks(digest));
+        response.delivers_file() && has_own_metalink && (response.outcome == Outcome::Stale || is_unknown)
     }
 
     async fn uplink_state(&self, request: &ClientRequest) -> UplinkState {

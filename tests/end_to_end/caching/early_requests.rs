@@ -340,11 +340,20 @@ fn clients_first_mirror_decides_between_the_newest_version_and_an_alternate() {
     lists.put("/metalink", metalink_page(&[&new, &old], &[lagging.url(""), current.url("")]));
     let mut node = Node::new(reserve_loopback_port(), &["127.0.0.1"], "").with_env_var("IMIRROR_LOG", "debug");
     node.run();
-    let get_repomd = |first: &Origin| {
-        let query = format!("countme=0&imirror-repomd={}&imirror-mirror={}", sha256_hex(&new), first.address());
-        node.get(&format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?{query}", lists.address())).body
+    let request = |version: &str, first: &Origin| {
+        let query = format!("countme=0{version}&imirror-mirror={}", first.address());
+        node.get(&format!("/-/list/http/{}/metalink/-{REPOMD_PATH}?{query}", lists.address()))
     };
-    assert_eq!([&lagging, &unlisted].map(get_repomd), [old.clone(), old.clone()]);
+    let digest = format!("&imirror-repomd={}", sha256_hex(&new));
+    let get_repomd = |first: &Origin| request(&digest, first).body;
+
+    // Only the client's own mirror can confirm an alternate. Services and microdnf state no digest.
+    current.put(REPOMD_PATH, Page::new(new.clone()).with_misbehaviour(Misbehaviour::FailsForNodes));
+    for version in [&digest, "&imirror-repomd=current", ""] {
+        assert_eq!([&unlisted, &current].map(|first| request(version, first).status), [502; 2], "{version}");
+        assert_eq!(request(version, &lagging).body, old, "{version}");
+    }
+    current.put(REPOMD_PATH, Page::new(new.clone()));
 
     // A client does not join another client's request to the lagging mirror.
     lagging.put(REPOMD_PATH, Page::new(old).with_misbehaviour(Misbehaviour::NoResponse));
@@ -356,7 +365,7 @@ fn clients_first_mirror_decides_between_the_newest_version_and_an_alternate() {
         assert!(!node.log().contains("joined a pending fetch"));
         lagging.release_stalled_responses();
     });
-    assert_eq!(get_repomd(&lagging), new);
+    assert_eq!([&lagging, &unlisted].map(get_repomd), [new.clone(), new]);
     assert!(unlisted.all_requests().is_empty() && lists.all_requests().iter().all(|it| it.path == "/metalink"));
 }
 

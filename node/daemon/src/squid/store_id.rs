@@ -43,6 +43,7 @@ pub(crate) fn fetch_metadata_in_background(proxy: &Proxy, routes: &Routes, repos
         line: None,
         client: None,
         stated_digest: None,
+        stated_mirror: None,
         needs_new_confirmation: false,
         requester: Requester::for_all_clients(&admitted),
     };

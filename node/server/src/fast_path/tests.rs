@@ -188,6 +188,7 @@ impl TestNode {
             line,
             client: None,
             stated_digest: None,
+            stated_mirror: None,
             needs_new_confirmation: false,
             requester: Requester::for_tests(),
         };

@@ -9,20 +9,29 @@ use imirror_base::fault::Fault;
 use imirror_content::Url;
 use imirror_content::repository::metalink::RepomdVersions;
 use imirror_content::repository::{ExpectedChecksum, ListedFile};
-use imirror_fetch::{FetchOutcome, FetchRequest, SourceOutcome, find_listed_version};
+use imirror_fetch::{FetchOutcome, FetchRequest, FoundVersion, SourceOutcome, find_listed_version};
 use imirror_store::CacheEntry;
 use imirror_telemetry::status::MirrorWeakness;
 
 use super::MetadataFetcher;
 
+const OTHER_MIRRORS_ALTERNATE: &str =
+    "an earlier version of the metadata, and the client's own mirrors may have a later one";
+
 impl MetadataFetcher {
     /// Fetches the newest version of `repomd.xml` if the site has it. Otherwise a mirror is asked, because a cached
     /// alternate confirms nothing. Its version is served unless the node has a newer valid one.
+    ///
+    /// A client that has stated its first mirror gets an alternate only if that mirror has confirmed it. Any other mirror
+    /// may lag behind those of the client, which would silently miss updates.
     pub(super) async fn fetch_repomd_listed_in_metalink(
         &self,
         fetch: FetchRequest,
         permitted: &RepomdVersions,
     ) -> FetchOutcome {
+        let mut sources = fetch.sources.clone();
+        sources.sort_by_key(|mirror| fetch.is_other_than_stated_mirror(mirror));
+        let fetch = FetchRequest { sources, ..fetch };
         let valid: Vec<_> =
             permitted.digests_and_sizes().map(|(digest, size)| ExpectedChecksum { digest, size }).collect();
         let Some(newest) = valid.first().map(|checksum| fetch.clone().with_checksum(checksum)) else {
@@ -53,13 +62,32 @@ impl MetadataFetcher {
                 return if has_copy { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) };
             }
         };
+        let may_lag = found.rank > 0 && fetch.is_other_than_stated_mirror(&found.mirror);
+        let lag = may_lag.then(|| Fault::malformed_response(found.mirror.authority(), OTHER_MIRRORS_ALTERNATE));
+        // The client may get the same alternate directly, so the node caches it anyway for the digests of its packages.
+        let outcome = self.use_found_or_cached_version(&fetch, &valid, found, cached).await;
+        match lag {
+            Some(fault) if fetch.cached.is_some() => FetchOutcome::Stale(fault),
+            Some(fault) => FetchOutcome::Failed(fault),
+            None => outcome,
+        }
+    }
+
+    /// Makes the newer of the two the version at the URL of `fetch`.
+    async fn use_found_or_cached_version(
+        &self,
+        fetch: &FetchRequest,
+        valid: &[ExpectedChecksum],
+        found: FoundVersion,
+        cached: Option<(usize, Arc<CacheEntry>)>,
+    ) -> FetchOutcome {
         if let Some((rank, entry)) = cached.filter(|(rank, _)| *rank <= found.rank) {
             if rank < found.rank {
                 self.host_health.record_weakness(&found.mirror, MirrorWeakness::Lagging);
             }
-            return self.use_cached_repomd(&fetch, &entry).await;
+            return self.use_cached_repomd(fetch, &entry).await;
         }
-        let fetch = fetch.with_checksum(&valid[found.rank]);
+        let fetch = fetch.clone().with_checksum(&valid[found.rank]);
         let outcome = match self.evaluator.evaluate_found_version(&fetch, found).await {
             SourceOutcome::Final(outcome) => outcome,
             SourceOutcome::NewTopLevel(next) => self.switch.switch_to_new_metadata(&fetch, *next).await,
