@@ -3,7 +3,7 @@
 use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, metalink_page, repomd_xml};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::site::start_site;
+use imirror_tests::site::{start_site, wait_until_all_know_object_count};
 use imirror_tests::versioned_packages::{package, publish_repository};
 
 /// Publishes a version of an RPM repository behind a metalink, and returns its `repomd.xml`.
@@ -43,6 +43,18 @@ fn server_without_the_metalink_or_with_an_older_one_takes_that_of_a_peer() {
         // A service asks in this way, because it cannot show the warning about an old copy.
         assert_eq!(get_through_list(node, &origin, &format!("{REPOMD}?imirror-repomd=current")).0, 502);
     }
+}
+
+#[test]
+fn newest_version_from_a_peer_is_no_old_copy() {
+    const REPOMD: &str = "/repodata/repomd.xml";
+    let origin = Origin::start();
+    let site = start_site(2, &origin);
+    let newest = publish_behind_metalink(&origin, 1);
+    assert_eq!(get_through_list(&site[0], &origin, REPOMD).0, 200);
+    wait_until_all_know_object_count(&site, 0, 1);
+    assert_eq!(get_through_list(&site[1], &origin, &format!("{REPOMD}?imirror-repomd=current")), (200, newest));
+    assert_eq!(origin.download_count(&format!("/a{REPOMD}")), 1);
 }
 
 #[test]

@@ -47,7 +47,10 @@ impl MetadataFetcher {
             return self.use_cached_repomd(&fetch, &entry).await;
         }
         if newest.plan.may_use_peers() && self.site.is_available_from_peers(&newest.key) {
-            return self.register_repomd(self.switch.fetch_file_or_switch_metadata(newest).await).await;
+            let outcome = self.register_repomd(self.switch.fetch_file_or_switch_metadata(newest).await).await;
+            // The metalink confirms the peer's copy, which would otherwise count as stale.
+            let Some((_, entry)) = self.find_newest_cached(&fetch, &valid[..1]).await else { return outcome };
+            return self.use_cached_repomd(&fetch, &entry).await;
         }
 
         let found = match find_listed_version(&self.mirror_client, &newest, &valid).await {
