@@ -431,10 +431,10 @@ pub(super) enum SiteCommand {
         #[arg(value_name = "HOST:PORT", value_parser = site_settings::resolve_node)]
         node: SocketAddr,
     },
-    /// Stop signing node lists with the keys of earlier tokens.
+    /// Stop using the keys of earlier tokens.
     ///
-    /// Clients verify the site's node list with a key that is derived from the site token. After the token has changed,
-    /// a node also signs the list with the former key, so that clients can adopt the new key. Once the former keys are
+    /// Clients authenticate the nodes and their list with a key that is derived from the site token. After the token has
+    /// changed, a node still uses the former key too, so that clients can adopt the new key. Once the former keys are
     /// dropped on all nodes, a client that has not adopted the new key bypasses the cache. Such a client still trusts
     /// the former key, so run the setup command on it again.
     #[command(after_help = "Example:\n  imirror site drop-former-keys")]
