@@ -1,14 +1,13 @@
-"""The mirror, the name server and the caches of the benchmark for cached commands."""
+"""The mirror and the caches of the benchmark for cached commands."""
 
 import re
 import shutil
-import socket
-import threading
 from pathlib import Path
 
 from machine import BINARY, Machine
 from mirrors import ADDRESSES, ARCHIVE, LIST_SERVER, MIRRORS
-from network import ROUTER, Network
+from name_server import start_name_server
+from network import Network
 from servers import PORT, Daemon, start_nginx
 
 TESTS = Path(__file__).resolve().parents[1]
@@ -61,9 +60,6 @@ class Servers:
 
     def add_machine(self, name: str, root: Path) -> Machine:
         machine = Machine(self.network.add_host(name, 1000), self.logs, root)
-        # An entry in /etc/hosts would cost the hooks a request that they normally do not send.
-        machine.write("/etc/hosts", "127.0.0.1 localhost\n")
-        machine.write("/etc/resolv.conf", f"nameserver {ROUTER}\n")
         machine.write("/etc/ssl/certs/ca-certificates.crt", (self.published / "ca.pem").read_text())
         machine.require("""cd /etc/ssl/certs
             ln -sf ca-certificates.crt "$(openssl x509 -noout -hash -in ca-certificates.crt).0" """)
@@ -152,29 +148,3 @@ class Servers:
 
 def metalink_url(repository: str, content: str) -> str:
     return f"https://{LIST_SERVER}/metalink?repo={repository}&content={content}"
-
-
-def start_name_server() -> None:
-    """Responds on the router's address without delay, as a resolver with a warm cache does."""
-    server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    server.bind((ROUTER, 53))
-
-    def serve() -> None:
-        while True:
-            query, client = server.recvfrom(512)
-            server.sendto(respond_to_name_query(query), client)
-
-    threading.Thread(target=serve, daemon=True).start()
-
-
-def respond_to_name_query(query: bytes) -> bytes:
-    labels, end = [], 12
-    while length := query[end]:
-        labels.append(query[end + 1 : end + 1 + length].decode().lower())
-        end += length + 1
-    address = ADDRESSES.get(".".join(labels))
-    record = b""
-    if address and query[end + 1 : end + 3] == b"\0\1":
-        record = b"\xc0\x0c\0\1\0\1\0\0\0\x3c\0\4" + socket.inet_aton(address)
-    header = query[:2] + bytes([0x81, 0x80 if address else 0x83, 0, 1, 0, bool(record), 0, 0, 0, 0])
-    return header + query[12 : end + 5] + record

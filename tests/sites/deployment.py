@@ -16,6 +16,7 @@ from machine import BINARY, Machine
 from measurements import DIRECT, PLAIN
 from metalink import mirror_order
 from mirrors import ARCHIVE, LIST_SERVER, MIRRORS, mirror_host, mirror_settings, scheme
+from name_server import start_name_server
 from network import Network
 from repository import old_files
 from servers import (
@@ -44,6 +45,7 @@ class Deployment:
     def __init__(self, site: Site, variant: str, repository: Path, logs: Path) -> None:
         self.site, self.repository, self.logs = site, repository, logs
         self.network = Network(site)
+        start_name_server()
         self.mirror = self.start_mirror(0)
         machines = [self.add_machine(f"client{number}", link) for number, link in enumerate(site.client_links)]
         self.clients = [

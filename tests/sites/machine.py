@@ -6,8 +6,7 @@ import time
 from pathlib import Path
 
 from generator import WIRELESS
-from mirrors import ADDRESSES, redirector
-from network import Host, enter
+from network import ROUTER, Host, enter
 
 # A run mounts its own tmpfs on /run.
 SCRATCH = Path("/run/site")
@@ -34,9 +33,8 @@ class Machine:
         self.root.parent.mkdir(parents=True)
         mounts = MOUNTS.replace("lowerdir=/,", f"lowerdir={system},")
         subprocess.run(["sh", "-ec", mounts], cwd=self.root.parent, check=True)
-        hosts = "".join(f"{address} {name} {redirector(name)}\n" for name, address in ADDRESSES.items())
-        self.write("/etc/hosts", f"127.0.0.1 localhost\n{hosts}")
-        self.write("/etc/resolv.conf", "nameserver 127.0.0.1\n")
+        self.write("/etc/hosts", "127.0.0.1 localhost\n")
+        self.write("/etc/resolv.conf", f"nameserver {ROUTER}\n")
         self.write("/etc/environment", "")
         self.write("/etc/machine-id", hashlib.sha256(host.name.encode()).hexdigest()[:32] + "\n")
         if host.link == WIRELESS:
