@@ -46,7 +46,6 @@ class Benchmark:
         self.tools = tools
         self.network = Network(draw_site(0, UPLINK))
         self.servers = Servers(self.network, binary, logs)
-        self.ended_at: defaultdict[str, float] = defaultdict(float)
         self.clients: dict[tuple[str, str], Client] = {}
         for route in ROUTES:
             for root in {TOOLS[tool].root for tool in tools}:
@@ -55,6 +54,7 @@ class Benchmark:
                 self.clients |= {(tool, route): client for tool in own}
 
         self.servers.publish_update()
+        self.ended_at = dict.fromkeys(ROUTES, time.monotonic())
         for tool, route in self.clients:
             if route != DIRECT:
                 self.run(tool, route)
