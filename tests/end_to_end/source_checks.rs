@@ -218,6 +218,7 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
         "CONTRIBUTING.md",
         "PUBLISHING.md",
         "ARCHITECTURE.md",
+        "client/BEHAVIOUR.md",
         "client/README.md",
         "deploy/README.md",
         "simulations/README.md",

@@ -164,7 +164,7 @@ impl Cell {
         if run.has_warned || editions.into_iter().all(is_online) { Ok(()) } else { Err(Violation::NoWarning) }
     }
 
-    /// Returns whether the manual lists this violation among the known limits.
+    /// Returns whether this violation is a known limit, such as those in docs/limits.md and client/BEHAVIOUR.md.
     fn is_known_limit(&self, tool: Tool, violation: Violation) -> bool {
         let is_first_dead = self.states[0] == State::Dead;
         match (self.route, violation) {
