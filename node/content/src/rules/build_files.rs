@@ -125,14 +125,17 @@ pub fn cache_url_for_request(url: &Url, headers: &HeaderMap) -> Option<Url> {
     }
 }
 
-/// Returns the first of the types with the highest quality. A named type outranks a wildcard of the same quality.
+/// Returns the first of the types with the highest quality, including any parameters such as a version. A named type
+/// outranks a wildcard of the same quality.
 fn preferred_media_type(accept: &str) -> &str {
     let ranges = accept.split(',').map(|range| {
-        let mut parts = range.split(';').map(str::trim);
-        let media_type = parts.next().unwrap_or_default();
-        (parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()).unwrap_or(1_f32), media_type)
+        let weighted = range.rsplit_once(';').and_then(|(media_type, weight)| {
+            Some((weight.trim().strip_prefix(['q', 'Q'])?.strip_prefix('=')?.parse().ok()?, media_type.trim()))
+        });
+        weighted.unwrap_or((1_f32, range.trim()))
     });
-    let best = ranges.rev().max_by(|a, b| a.0.total_cmp(&b.0).then((a.1 != "*/*").cmp(&(b.1 != "*/*"))));
+    let acceptable = ranges.rev().filter(|(quality, _)| *quality > 0.0);
+    let best = acceptable.max_by(|a, b| a.0.total_cmp(&b.0).then((a.1 != "*/*").cmp(&(b.1 != "*/*"))));
     best.unwrap_or_default().1
 }
 
@@ -275,7 +278,9 @@ mod tests {
             ("lib", "*/*, text/csv;q=0.5", "gzip", Some("lib")),
             ("lib", "application/json, text/plain, */*", "", Some("lib?imirror-entry=json")),
             ("lib", "application/xml, */*;q=0.1", "gzip", None),
-            ("lib", "application/json;q=0.1, application/xml", "gzip", None),
+            ("lib", "application/json;Q=0.1, application/xml", "gzip", None),
+            ("lib", "application/json; version=2", "gzip", None),
+            ("lib", "application/json;q=0", "gzip", None),
             ("lib", "*/*, application/xml", "gzip", None),
             ("lib", "text/csv", "gzip", None),
             ("lib/-/lib-1.0.0.tgz", JSON, "gzip", Some("lib/-/lib-1.0.0.tgz")),
