@@ -163,7 +163,7 @@ apt_node_stores() { # RELEASE_URL
 # Maps the package index of a source without a Release file, such as one from dpkg-scanpackages, to the node.
 # Reads $node. Sets $at, and leaves $why as it is.
 apt_find_flat_index() { # RELEASE_URL
-  for index in Packages.gz Packages.xz Packages; do
+  for index in Packages.gz Packages.xz Packages Packages.bz2 Packages.zst; do
     at_node "${1%/*}/$index" && (request 10 "$at") && return
   done
 }
