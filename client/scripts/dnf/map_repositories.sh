@@ -283,7 +283,10 @@ has_default_limits() {
 repeat_for_connections() { # NODE_URL
   repeated=$1 downloads=${max_parallel_downloads:-$DEFAULT_DOWNLOADS}
   ! has_default_limits || downloads=$NODE_DOWNLOADS
-  case $1 in */-/live/*) set -- "http://$node/-/live/spare/${1#*/-/live/}" ;; esac
+  case $1 in
+    */-/live/*) set -- "http://$node/-/live/spare/${1#*/-/live/}" ;;
+    *'&imirror-mirror='*) set -- "$1&imirror-spare" ;;
+  esac
   while [ $((downloads -= max_downloads_per_mirror > 0 ? max_downloads_per_mirror : 1)) -gt 0 ]; do
     repeated="$repeated $1"
   done

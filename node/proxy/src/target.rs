@@ -188,6 +188,14 @@ const REPOMD_PARAMETER: &str = "imirror-repomd=";
 /// The parameter in which a hook states the `HOST[:PORT]` of the first mirror in that metalink.
 const MIRROR_PARAMETER: &str = "imirror-mirror=";
 
+/// The parameter that marks a further entry for the same node, through which dnf only opens more connections.
+const SPARE_PARAMETER: &str = "imirror-spare";
+
+/// Returns whether the query of a `/-/list/` URL marks it as such an entry.
+pub fn is_spare_entry(query: &str) -> bool {
+    query.split('&').any(|part| part == SPARE_PARAMETER)
+}
+
 /// Returns the client's first mirror that the query of a `/-/list/` URL states.
 pub fn stated_first_mirror(query: &str) -> Option<&str> {
     query.split('&').find_map(|part| part.strip_prefix(MIRROR_PARAMETER))
@@ -219,8 +227,9 @@ fn parse_mirror_list_path(target: &str) -> Option<Result<ParsedTarget, Fault>> {
     let parts =
         list_path.iter().rposition(|segment| *segment == "-").map(|at| (&list_path[..at], &list_path[at + 1..]));
     let Some((["http" | "https", host, list @ ..], rest)) = parts else { return Some(Err(malformed())) };
-    let is_for_upstream =
-        |part: &&str| !["countme=", REPOMD_PARAMETER, MIRROR_PARAMETER].iter().any(|own| part.starts_with(own));
+    let is_for_upstream = |part: &&str| {
+        !["countme=", REPOMD_PARAMETER, MIRROR_PARAMETER, SPARE_PARAMETER].iter().any(|own| part.starts_with(own))
+    };
     let query = query.map(|query| query.split('&').filter(is_for_upstream).collect::<Vec<_>>().join("&"));
     let query = query.filter(|query| !query.is_empty()).map(|query| format!("?{query}")).unwrap_or_default();
     let list = Url::from_parts(list_path[0] == "https", host, &format!("/{}{query}", list.join("/")));

@@ -67,6 +67,12 @@ fn redirect_to_mirror(url: &Url, reason: &'static str) -> ProxyResponse {
     ProxyResponse::from_reason(StatusCode::BAD_GATEWAY, reason).into_redirect_to(url)
 }
 
+/// dnf comes to a spare entry only after the node's first entry has failed, and must not repeat that request.
+pub(super) fn refuse_metadata_of_spare_entry(recorder: &mut ResponseRecorder) -> ProxyResponse {
+    recorder.set_own_page("/-/live/spare/".into());
+    ProxyResponse::text(StatusCode::NOT_FOUND, "This URL has no metadata.\n", Outcome::Own)
+}
+
 /// The suffixes with which clients request the signature or the key of top-level metadata.
 const SIGNATURE_SUFFIXES: [&str; 3] = [".sig", ".asc", ".key"];
 
@@ -119,8 +125,7 @@ impl ClientService {
                 return Ok(response);
             }
             HookTarget::Spare(url) if root::locate_top_level_metadata(&url).is_some() => {
-                recorder.set_own_page("/-/live/spare/".into());
-                return Ok(ProxyResponse::text(StatusCode::NOT_FOUND, "This URL has no metadata.\n", Outcome::Own));
+                return Ok(refuse_metadata_of_spare_entry(recorder));
             }
             HookTarget::Spare(url) => (url, None, true),
             HookTarget::Live { url, run, has_timeout } => (url, run, has_timeout),

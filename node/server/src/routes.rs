@@ -20,8 +20,8 @@ use imirror_content::rules::access::{
 use imirror_content::rules::outcome::{Outcome, RequestedContentKind};
 use imirror_proxy::hook_target::{HookRun, parse_run};
 use imirror_proxy::target::{
-    ParsedTarget, parse_target, requires_current_repomd, stated_first_mirror, stated_repomd_digest, unknown_path_error,
-    url_for_unqualified_host,
+    ParsedTarget, is_spare_entry, parse_target, requires_current_repomd, stated_first_mirror, stated_repomd_digest,
+    unknown_path_error, url_for_unqualified_host,
 };
 use imirror_proxy::{
     ClientRequest, ProxyResponse, RequestLineRef, ResponseContent, StatedRepomd, python_index, registries,
@@ -40,6 +40,7 @@ use super::admission::NamedFile;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
 use super::client_quota::CONNECTIONS_PER_CLIENT_MAX;
 use super::copying::copy_both_ways;
+use super::hook_urls::refuse_metadata_of_spare_entry;
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::locations::translate_location;
 use super::meter::{RequestTarget, ResponseRecorder};
@@ -418,6 +419,9 @@ impl ClientService {
                 "GET, HEAD",
                 "Repositories support only GET and HEAD.\n",
             )));
+        }
+        if rest == metalink::REPOMD_PATH && request.uri().query().is_some_and(is_spare_entry) {
+            return Ok(refuse_metadata_of_spare_entry(recorder));
         }
         let admitted = self.admit_lookup(recorder.client().address, Route::MirrorList, list)?;
         let repo = self.mirror_lists.repository_for_mirror_list(list).await?;

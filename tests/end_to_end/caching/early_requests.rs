@@ -354,6 +354,7 @@ fn clients_first_mirror_decides_between_the_newest_version_and_an_alternate() {
         assert_eq!(request(version, &lagging).body, old, "{version}");
     }
     current.put(REPOMD_PATH, Page::new(new.clone()));
+    assert_eq!(request("&imirror-spare", &lagging).status, 404);
 
     // A client does not join another client's request to the lagging mirror.
     lagging.put(REPOMD_PATH, Page::new(old).with_misbehaviour(Misbehaviour::NoResponse));
