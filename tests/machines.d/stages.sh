@@ -136,15 +136,19 @@ has_peer() { # MACHINE PEER
 }
 
 stage_arm() {
-  local token
+  local token setup settings=/etc/imirror/conf.d/lan.toml
+  # The test network has public addresses, which a node does not serve by default.
+  local allow_lan="echo 'clients.allow = [\"private\", \"${ADDRESSES[arm]%.*}.0/24\"]' >$settings"
   require_node_and_client
+  on x86 "$allow_lan; systemctl restart imirror"
+  setup=$(on x86 'imirror site show' | grep -m 1 -o 'curl .*/-/setup | sh')
   boot_fresh arm
-  on arm "[ \$(getconf PAGESIZE) = 16384 ]; $SETUP"
+  on arm "[ \$(getconf PAGESIZE) = 16384 ]; $setup"
   check_client_is_the_release arm aarch64
   check_apt_is_cached arm for-arm
   token=$(on x86 'cat /var/lib/imirror/token')
   add_apt_repository arm
-  on arm "apt-get -qy install imirror; imirror join $token; systemctl restart imirror"
+  on arm "apt-get -qy install imirror; $allow_lan; imirror join $token; systemctl restart imirror"
   check_node_is_the_release arm aarch64
   wait_until 'x86 has found arm' has_peer x86 arm
   wait_until 'arm has found x86' has_peer arm x86
@@ -153,6 +157,7 @@ stage_arm() {
   on arm 'imirror verify; imirror-setup --undo; apt-get -qy purge imirror'
   check_no_denials arm
   cut_power arm
+  on x86 "rm $settings; systemctl restart imirror"
 }
 
 stage_client-package() {
