@@ -33,9 +33,9 @@ use super::offer::AcceptedOffer;
 use super::peers::PeerFetcher;
 use super::{FetchRequest, NodeHandles};
 
-/// Smaller top-level metadata is not worth a query to the servers at each revalidation. The Release files of the large
-/// distributions exceed this size.
-const SHARED_METADATA_BYTES_MIN: u64 = 64 * 1024;
+/// Smaller top-level metadata is not worth a query to the servers at each revalidation. The limit also
+/// excludes Release files, which have no checksum, so that one damaged download would spread to all servers.
+const SHARED_METADATA_BYTES_MIN: u64 = 1 << 20;
 
 /// A version of a file that another server has cached.
 struct KnownVersion {
