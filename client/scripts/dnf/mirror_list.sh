@@ -104,11 +104,13 @@ state_repomd_digest() {
 
 # Adds the first mirror of this machine's metalink to the node's URL. The node then serves an alternate only from that
 # mirror, because another one may lag. Otherwise dnf gets the newest version, or continues with its own mirrors.
-# Its indexes and packages are then still cached, so the setup's test must not fail for that.
+# The setup's test names no mirror, because indexes and packages are cached even if the node refuses an alternate.
 # Reads $list_key, $list_text, $upstream_urls, $IMIRROR_CHECK. Sets $at, $server.
 state_first_mirror() {
   [ "$list_key${IMIRROR_CHECK:-}" = metalink ] && [ -n "$list_text" ] || return 0
   server_of "${upstream_urls%%"$newline"*}"
+  # The port tells a host's HTTP and HTTPS entries apart, because only one of them may work.
+  case $server in *://*:*) ;; https:*) server=$server:443 ;; *) server=$server:80 ;; esac
   case ${server#*://} in *[!A-Za-z0-9._:-]*) server='' ;; esac
   at="$at&imirror-mirror=${server#*://}"
 }
