@@ -159,7 +159,7 @@ impl FetchRequest {
         }
     }
 
-    /// Returns whether the client has stated a first mirror, and `mirror` is another one.
+    /// Returns whether `mirror` differs from the first mirror in the client's metalink. Returns false if that is unknown.
     pub fn is_other_than_stated_mirror(&self, mirror: &Url) -> bool {
         self.stated_mirror.as_ref().is_some_and(|stated| {
             !Url::from_parts(mirror.is_https(), stated, "/").is_ok_and(|stated| is_same_origin(&stated, mirror))

@@ -38,7 +38,7 @@ pub struct ClientRequest {
     pub client: Option<ClientConnection>,
     /// The digest that the client expects of a package or of `repomd.xml`, if it has stated one.
     pub stated_digest: Option<Digest>,
-    /// See [`FetchRequest::stated_mirror`].
+    /// The `HOST[:PORT]` of the first mirror in the client's own metalink, if its hook has named that mirror.
     pub stated_mirror: Option<Box<str>>,
     /// Whether a confirmation counts only if it is requested after this request has arrived. This is set for the
     /// metadata that a hook requests.

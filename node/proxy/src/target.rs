@@ -191,7 +191,7 @@ const MIRROR_PARAMETER: &str = "imirror-mirror=";
 /// The parameter that marks a further entry for the same node, through which dnf only opens more connections.
 const SPARE_PARAMETER: &str = "imirror-spare";
 
-/// Returns whether the query of a `/-/list/` URL marks it as such an entry.
+/// Returns whether a `/-/list/` URL with this query is a further entry for the same node in dnf's metalink.
 pub fn is_spare_entry(query: &str) -> bool {
     query.split('&').any(|part| part == SPARE_PARAMETER)
 }
