@@ -154,7 +154,7 @@ apt_node_stores() { # RELEASE_URL
     *'with the login of this machine') apt_with_node_login "$1" ;;
     *:[0-9]*': '*)
       # apt reports only the status code, so repeat the request to get the node's reason.
-      live_at_node "$1" && ! request 10 "$at" && [ "$code" = 404 ] && apt_find_flat_index "$1"
+      live_at_node "$1" && ! request 10 "$at" && [ "${code:-}" = 404 ] && apt_find_flat_index "$1"
       ;;
     *) false ;;
   esac && node_stores "$at"
