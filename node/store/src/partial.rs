@@ -222,8 +222,14 @@ impl PartialObject {
 
     /// Like [`Self::append`], for up to [`BYTES_PER_WRITE_MAX`] bytes in several buffers. The first chunk of a download
     /// stays in memory until the next chunk arrives, so that clients do not wait for the disk.
-    pub fn append_buffers(&self, parts: &[Bytes]) -> Result<(), Fault> {
+    ///
+    /// `offset` is the place of the bytes in the file. After a failed write, they would otherwise take the place of the
+    /// missing ones.
+    pub fn append_buffers(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let _write_guard = self.lock_writer()?;
+        if offset != self.received_len() {
+            return Err(Fault::new(Cause::Disk { detail: "an earlier write of this download has failed".into() }));
+        }
         if let ([first], 0) = (parts, self.received_len()) {
             self.ensure_space_up_to(first.len() as u64)?;
             if self.file.buffer_first_chunk(first) {

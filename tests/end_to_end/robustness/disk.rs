@@ -387,6 +387,26 @@ fn inode_exhaustion_evicts_objects() {
     );
 }
 
+#[test]
+#[ignore = "needs user namespaces"]
+fn failed_writes_of_concurrent_downloads_cause_no_wrong_byte() {
+    // The downloads take each other's inodes, so a write can fail although the next one would succeed.
+    let (origin, node) = start_node_with_small_disk("size=64m,nr_inodes=280");
+    std::thread::scope(|scope| {
+        for client in 0..30 {
+            let (origin, node) = (&origin, &node);
+            scope.spawn(move || {
+                for seed in client * 5..client * 5 + 5 {
+                    let (path, body) = (format!("/p{seed}_1.deb"), pseudo_random_bytes(seed, 300_000));
+                    origin.put(&path, Page::new(body.clone()));
+                    let response = node.get(&origin.url(&path));
+                    assert!(response.status == 200 && body.starts_with(&response.body), "{path}");
+                }
+            });
+        }
+    });
+}
+
 /// FUSE disk pools and directories on a NAS may not support `mmap`.
 #[test]
 #[ignore = "needs root and bindfs"]

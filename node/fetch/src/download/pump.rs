@@ -108,10 +108,11 @@ async fn write_while_needed(
             () = download.wait_until_yielding_to_range() => None,
             fault = download.wait_until_abandoned_in_queue() => Some(Err(fault)),
         };
-        writer.write_all()?;
+        let written = writer.write_all();
         if let Some(end) = end {
-            return end;
+            return end.and_then(|end| written.map(|()| end));
         }
+        written?;
         receiver.stop();
         download.wait_while_yielding_to_range().await;
         download.wait_for_reader().await?;

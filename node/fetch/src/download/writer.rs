@@ -80,7 +80,7 @@ impl<'a> FileWriter<'a> {
         if parts.is_empty() {
             return Ok(());
         }
-        self.download.partial.append_buffers(&parts)?;
+        self.download.partial.append_buffers(start, &parts)?;
         self.hasher.hash_written_bytes(start, &parts)
     }
 

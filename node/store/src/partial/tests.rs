@@ -44,7 +44,7 @@ proptest! {
         for (i, chunk) in content.chunks(size).enumerate() {
             match rng(&i)[2] % 2 {
                 0 => partial.append(chunk).unwrap(),
-                _ => partial.append_buffers(&[Bytes::copy_from_slice(chunk)]).unwrap(),
+                _ => partial.append_buffers((i * size) as u64, &[Bytes::copy_from_slice(chunk)]).unwrap(),
             }
             match rng(&i)[0] % 4 {
                 0 => {}
@@ -63,6 +63,24 @@ proptest! {
     }
 }
 
+#[test]
+fn bytes_after_a_failed_write_do_not_fill_its_gap() {
+    let dir = tempfile::tempdir().unwrap();
+    let content = Bytes::from(example_content(3000));
+    let download = begin_example_download(&dir, Some(3000), None);
+    download.append_buffers(0, &[content.slice(..1000)]).unwrap();
+
+    let (partial, away) = (dir.path().join("partial"), dir.path().join("away"));
+    fs::rename(&partial, &away).unwrap();
+    fs::write(&partial, "").unwrap();
+    assert!(download.append_buffers(1000, &[content.slice(1000..2000)]).is_err());
+    fs::remove_file(&partial).unwrap();
+    fs::rename(&away, &partial).unwrap();
+
+    assert!(download.append_buffers(2000, &[content.slice(2000..)]).is_err());
+    assert_eq!(download.received_len(), 1000);
+}
+
 #[tokio::test]
 async fn first_chunk_of_download_is_readable_without_disk_io() {
     let dir = tempfile::tempdir().unwrap();
@@ -74,13 +92,13 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
         let partial_object = store
             .begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed)
             .unwrap();
-        partial_object.append_buffers(&[content.slice(..1000)]).unwrap();
+        partial_object.append_buffers(0, &[content.slice(..1000)]).unwrap();
         assert_eq!((files(), partial_object.try_read_bytes(0..1000).unwrap()), (0, content.slice(..1000)));
         partial_object
     };
     // The first chunk is written to disk when more data arrives, or when the download is suspended.
     let partial_object = begin();
-    partial_object.append_buffers(&[content.slice(1000..2000)]).unwrap();
+    partial_object.append_buffers(1000, &[content.slice(1000..2000)]).unwrap();
     assert_eq!((files(), partial_object.try_read_bytes(0..2000).unwrap()), (1, content.slice(..2000)));
     partial_object.discard();
     let partial_object = begin();
@@ -93,7 +111,7 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
     // A discarded download never creates a file under `partial/`.
     let partial_object = begin();
     partial_object.discard();
-    partial_object.append_buffers(&[content.slice(1000..)]).unwrap();
+    partial_object.append_buffers(1000, &[content.slice(1000..)]).unwrap();
     partial_object.finish_and_verify_hashes(2 * HASH_BLOCK_BYTES).unwrap();
     partial_object.commit_to_cache().unwrap();
     assert_eq!((files(), partial_object.try_read_bytes(0..2 * HASH_BLOCK_BYTES).unwrap()), (0, content.clone()));
@@ -103,7 +121,7 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
     // A file takes the place of the directory, because the store would recreate a directory that is only missing.
     fs::rename(&partial, dir.path().join("away")).unwrap();
     fs::write(&partial, "").unwrap();
-    assert!(partial_object.append_buffers(&[content.slice(1000..2000)]).is_err());
+    assert!(partial_object.append_buffers(1000, &[content.slice(1000..2000)]).is_err());
     assert_eq!(partial_object.try_read_bytes(0..1000).unwrap(), content.slice(..1000));
     assert!(
         store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed).is_err()
