@@ -197,8 +197,8 @@ impl Store {
         let before = std::mem::replace(&mut *self.lock_disk_problem(), reason.clone());
         match (before, reason) {
             (None, Some(reason)) => tracing::error!(
-                "nothing new is stored, and new files are served without being cached: {reason}. Free disk space \
-                 or repair the cache directory {}",
+                "nothing new is stored, and new files are served without being cached: {reason}. Check the free \
+                 space and the state of the cache directory {}",
                 self.0.files.cache_dir().display()
             ),
             (Some(_), None) => tracing::info!("new files are being cached again"),
