@@ -21,7 +21,10 @@ sub choose_node {
   my ($scheme, $server) = $uri =~ m{\A(https?)://(?:[^/]*@)?([^/?]+)};
   my @options = ('--owner', $$);
   push @options, '--server', "$scheme://$server" if $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK};
-  my $output = run_probe(sub { exec "$HERE/imirror", qw(client relay), @options }, $CHOOSE_TIMEOUT);
+  my $relay = start_probe(sub { exec "$HERE/imirror", qw(client relay), @options }, $CHOOSE_TIMEOUT);
+  # Load these modules while the relay starts. Each later probe would otherwise load them again.
+  eval { require Fcntl; require Socket } or debug('Perl cannot load its modules for sockets');
+  my $output = finish_probe($relay);
   $is_declared_offline = $output =~ /\S \S+ offline\b/;
   $lacks_logins = $output =~ / no-logins$/;
   return $output =~ /\A(127[.]0[.]0[.]1:\d+) ([\w.:\[\]-]+)/a;

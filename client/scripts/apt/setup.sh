@@ -27,9 +27,13 @@ apt_proxy() {
 # transport.pl is damaged or Perl does not run, as can happen during an upgrade. The launcher does not fall back after
 # exit status 42 or a signal, because apt has then already sent its requests. The launcher also unsets the variables
 # that change how Perl loads code or encodes its input.
+#
+# apt waits for the capabilities of each transport in turn, and starts one of each scheme only for that message. apt's
+# own transport therefore sends it before Perl starts. apt accepts the message a second time.
 # Reads $HERE, $OURS.
 apt_launcher() { # SCHEME
-  launch="trap : INT; (unset PERL5OPT PERL5LIB PERLLIB PERLIO PERL_UNICODE PERL_SIGNALS"
+  launch="trap exit INT; /usr/lib/apt/methods/$1 </dev/null; trap : INT"
+  launch="$launch; (unset PERL5OPT PERL5LIB PERLLIB PERLIO PERL_UNICODE PERL_SIGNALS"
   launch="$launch; exec /usr/bin/perl $HERE/apt/transport.pl $1 \$PPID) 3>&2 2>/dev/null"
   cat <<END
 #!/bin/sh

@@ -6,8 +6,8 @@
 # apt also runs it around its `mirror` method, whose list of mirrors it translates.
 # To see these decisions, run: apt-get -o Debug::Acquire::imirror=1 update
 #
-# apt starts this program at least twice in every run. Loading a module takes longer than compiling this whole file, so
-# modules are loaded only where they are needed.
+# apt starts this program for each server in every run. Loading a module takes about as long as compiling this whole
+# file, so modules are loaded only where they are needed.
 use strict;
 
 my $HERE = '/usr/local/lib/imirror';

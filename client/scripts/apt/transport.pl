@@ -16,10 +16,6 @@ sub main {
     return end_session();
   }
   start_node_transport();
-  # apt's transports for HTTP and HTTPS are the same program, so the capabilities message of the HTTP transport is valid
-  # for both schemes.
-  queue_message($apt, receive_message($node_transport) // exit 1);
-  flush_messages($apt);
   eval { start_session(); relay_messages(); 1 } or print {*STDERR} "imirror: the apt transport failed: $@";
   return end_session();
 }
@@ -144,7 +140,8 @@ sub handle_node_message {
   my ($message) = @_;
   $last_node_message = time;
   my $node_url = field($message, 'URI');
-  # Forward messages that belong to no request, such as warnings.
+  # Forward messages that belong to no request, such as warnings. apt's transports for HTTP and HTTPS are the same program,
+  # so the capabilities of the HTTP transport are valid for both schemes.
   return queue_message($apt, $message) if !$node_url;
   my $request = $pending{$node_url} or return;
   my ($status, $uri) = (substr($message, 0, 3), field($request, 'URI'));
@@ -242,8 +239,7 @@ sub discard_unverified_part {
 # Starts a new transport for the node, and sends it the pending requests of the stopped transport.
 sub repeat_pending_requests {
   my @requests = delete @pending{sort keys %pending};
-  receive_message(start_node_transport()) // die "$TRANSPORTS/http did not start\n";
-  queue_message($node_transport, node_configuration($first_uri));
+  queue_message(start_node_transport(), node_configuration($first_uri));
   start_request($_) for @requests;
   return;
 }
