@@ -238,6 +238,8 @@ sub node_configuration {
   my ($uri) = @_;
   my $message = $configuration =~ s/^Config-Item: Acquire::https?::Proxy.*\n//gimr;
   $message =~ s{^(Config-Item: Dir::Etc::netrc(?:parts)?=).*}{$1/dev/null}gim;
+  # The relay listens on 127.0.0.1, which apt would refuse on a machine that uses only IPv6.
+  $message .= "Config-Item: Acquire::Connect::AddrConfig=false\nConfig-Item: Acquire::ForceIPv6=false\n" if is_relayed();
   return $message . ($node_settings = settings_for_server($uri));
 }
 
