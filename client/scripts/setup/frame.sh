@@ -187,6 +187,7 @@ set_up() {
     # A new directory can inherit write permissions from the access control list of its parent.
     check_own_directories
     label_binary
+    drop_adopted_key
     [ "$(print_exclusions)" = "$old_exclusions" ] || stop_local_proxy
     for name in $chosen; do test_family "$name"; done
   fi

@@ -167,9 +167,11 @@ print_stable_address() { # NODE
 # Succeeds if the site key in $HERE/site is already pinned for the requested site. The setup then keeps that key.
 # Otherwise a repeated setup, such as a package upgrade on a foreign network, would trust whichever node has the
 # configured address there.
-# Reads $site_nodes, $fixed_nodes, $site_key and $nodes.
+# Reads $site_nodes, $fixed_nodes, $site_key, $is_served and $nodes.
 is_pin_current() {
   has_same_nodes && grep -qsF -e "$site_key" "$root$HERE/site" || return
+  # A node serves its current key. A machine that has adopted another one has followed a node to another site.
+  [ -z "$is_served" ] || [ -z "$site_key" ] || [ "$site_key" = "$(print_installed_key)" ] || return
   if has_automatic_list; then [ -n "$site_nodes" ]; else [ -n "$fixed_nodes" ]; fi
 }
 
@@ -215,6 +217,12 @@ machine while its site is unreachable, specify the site key too (--site-key)." $
   [ -n "$site_nodes" ] || return 0
   is_following=yes
   queue_note 'This machine updates its node list automatically, so it will also use nodes that are added later.'
+}
+
+# Deletes the binary's state if it has adopted another key than the one that this setup trusts.
+# Reads $trusted_key.
+drop_adopted_key() {
+  [ ! -s "$root$HERE/site" ] || [ "$trusted_key" = "$(print_installed_key)" ] || rm -f "$root$STATE/state.json"
 }
 
 # Warns about each responding node that this machine will refuse.

@@ -11,9 +11,9 @@ use imirror_common::node_list::{ListedNode, NodeList};
 use imirror_common::site_key::SiteKey;
 
 use super::network::LocalNetwork;
-use super::order;
 use super::probes::{AddressProbe, AddressProbes};
 use super::state::{DiscoveryState, NetworkSearchHistory};
+use super::{NODE_SEARCH_TIMEOUT, order};
 
 /// A node counts as near if its round-trip time is at most twice that of the nearest node, plus this margin.
 const NEAR_NODE_ROUND_TRIP_MARGIN: Duration = Duration::from_millis(2);
@@ -92,16 +92,13 @@ impl<'a> NodeSearchSnapshot<'a> {
     }
 
     pub(super) fn next_step(&self) -> NodeSearchStep<'a> {
-        if self.current_site_key().is_some_and(|key| key != self.state.key) {
-            // A node has presented a new site key. Wait for the pending probes first, because one of those nodes may
-            // still use the known key.
-            let pending = self.probes.all.iter().filter(|probe| probe.outcome.is_none());
-            if let Some(wait) = pending
-                .filter_map(|probe| self.wait_unless_deadline_passed(probe.started + RESPONSE_GRACE_PERIOD))
-                .next()
-            {
-                return wait;
-            }
+        // If a node has presented a new site key, wait for all pending probes, because one of those nodes may still use
+        // the known key.
+        if self.current_site_key().is_some_and(|key| key != self.state.key)
+            && self.probes.all.iter().any(|probe| probe.outcome.is_none())
+            && let Some(wait) = self.wait_unless_deadline_passed(NODE_SEARCH_TIMEOUT)
+        {
+            return wait;
         }
         let candidates = self.usable_nodes();
         let Some(shortest_distance) = candidates.iter().map(|candidate| candidate.distance).min() else {

@@ -306,7 +306,7 @@ fn client_adopts_a_new_site_key_only_when_no_node_uses_the_old_key() {
     client.search_for_node(&site_on_lan(2));
     let half_migrated = SimulatedNetwork::new(vec![
         node_with_new_key("10.0.1.1"),
-        SimulatedServer::node("10.0.1.2").with_zone_and_delay("main", 3),
+        SimulatedServer::node("10.0.1.2").with_zone_and_delay("main", 200),
     ]);
     assert_eq!(
         (client.search_for_node(&half_migrated).choice.route, client.state.key),

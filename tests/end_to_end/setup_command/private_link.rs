@@ -137,6 +137,33 @@ fn https_repositories_of_a_machine_without_the_binary_are_cached_only_on_request
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn setup_command_returns_a_client_that_has_adopted_the_key_of_another_site() {
+    let (node, other_site) = (Node::start(&[], ""), Node::start(&[], ""));
+    let client = ClientMachine::with_files(&[]);
+    let set_up = format!("{} -s -- --binary {LOCAL_BINARY} --family apt", node.setup_command());
+    let choose = "/usr/local/lib/imirror/imirror client choose || true";
+    client.sh(&set_up);
+    client.sh(&format!(
+        r#"key=$(curl -fsS http://{}/-/setup | sed -n "2s/.*'\(.*\)'/\1/p")
+           sed -i "s/^  \"key\": .*/  \"key\": \"$key\",/" /var/lib/imirror-client/state.json"#,
+        other_site.address()
+    ));
+    assert!(!client.sh(choose).contains(&node.address()));
+    client.sh(&set_up);
+    assert_eq!(client.sh(choose).trim(), node.address());
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_uses_its_relay_although_it_is_restricted_to_ipv6() {
+    let lab = LinkFixture::new();
+    lab.set_up(&format!("--binary {LOCAL_BINARY}"));
+    lab.client.sh("echo 'Acquire::ForceIPv6 true;' >/etc/apt/apt.conf.d/ipv6");
+    lab.assert_bypass(&[APT_DOWNLOAD_SCRIPT], false, "IPv6");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn setup_command_runs_no_script_of_another_site() {
     let (node, other_site) = (Node::start(&[], ""), Node::start(&[], ""));
     let command = node.setup_command().replace("| sh", "2>&1 | head -c 12");
