@@ -239,10 +239,11 @@ impl FetchRequest {
         Self { key: expected.cache_lookup_key(&self.url), plan: FetchPlan::new(expected, self.conditions), ..self }
     }
 
-    /// Returns whether a response to a request for `mirror`, which came from `final_url`, is certainly from the server
-    /// that sent any cached version, so that a different entity tag means different content.
+    /// Returns whether a response to a request for `mirror`, which came from `final_url`, counts as one from the server
+    /// that sent any cached version, so that a different entity tag means different content. Top-level metadata is
+    /// rather downloaded again than assumed to be the same behind a redirect.
     pub(super) fn is_from_only_server(&self, mirror: &Url, final_url: &Url) -> bool {
-        self.sources.len() == 1 && final_url == mirror
+        self.sources.len() == 1 && (final_url == mirror || self.conditions.is_top_level)
     }
 
     /// Returns the cached version to revalidate, or `None` if there is none or it does not match the expected digest.

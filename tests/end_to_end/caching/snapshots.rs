@@ -4,7 +4,9 @@
 use std::process::Command;
 
 use imirror_tests::http::{Connection, Response};
-use imirror_tests::metadata::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, publish_deb_repository};
+use imirror_tests::metadata::{
+    PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, publish_deb_repository, repomd_xml,
+};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{pseudo_random_bytes, run_command, sha256_hex};
@@ -183,6 +185,46 @@ fn hook_gets_the_older_metadata_of_its_mirror_and_other_clients_keep_the_newer()
             let path = format!("/-/live/{}{RELEASE_PATH}", mirror.address());
             assert_eq!(node.get(&path).body, *mirror.page(RELEASE_PATH).body, "{is_named}");
         }
+    }
+}
+
+#[test]
+fn withdrawn_package_or_unlisted_index_is_replaced_at_once() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    for path in ["/tool_latest_amd64.deb", "/flat/Packages.gz"] {
+        for (content, date) in [("bad", "Tue, 03 Jan 2023 03:04:05 GMT"), ("good", "Mon, 02 Jan 2023 03:04:05 GMT")] {
+            origin.put(path, Page::new(content.into()).with_last_modified(date));
+            assert_eq!(node.get(&origin.url(path)).body, content.as_bytes(), "{path}");
+        }
+    }
+}
+
+#[test]
+fn hook_notices_a_rollback_on_a_server_whose_304_has_no_validator() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    let get_release = || node.get(&format!("/-/live/{}{RELEASE_PATH}", origin.address())).body;
+    publish_deb_repository(&origin, 2, &[("hello", b"bad update")]);
+    origin.put(RELEASE_PATH, Page { etag: None, ..origin.page(RELEASE_PATH) });
+    assert_eq!(get_release(), *origin.page(RELEASE_PATH).body);
+
+    publish_deb_repository(&origin, 1, &[("hello", b"good build")]);
+    origin
+        .put(RELEASE_PATH, origin.page(RELEASE_PATH).without_validators().with_misbehaviour(Misbehaviour::NotModified));
+    assert_eq!(get_release(), *origin.page(RELEASE_PATH).body);
+}
+
+#[test]
+fn metadata_behind_a_redirect_can_change_without_another_size_or_date() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    let redirect = Misbehaviour::MovedTo(origin.url("/storage"));
+    origin.put("/repodata/repomd.xml", Page::new(Vec::new()).with_misbehaviour(redirect));
+    for revision in [1, 2] {
+        let repomd = repomd_xml(Some(revision), "repodata/primary.xml", b"index").into_bytes();
+        origin.put("/storage", Page::new(repomd.clone()));
+        assert_eq!(node.get(&format!("/-/live/{}/repodata/repomd.xml", origin.address())).body, repomd);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests that a file is delivered and cached as long as one mirror of its repository works.
 
-use imirror_tests::http::{Connection, connect_from};
+use imirror_tests::http::{Connection, connect_from, request};
 use imirror_tests::metadata::{
     PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_arch_repository, publish_deb_repository,
 };
@@ -30,6 +30,18 @@ fn start_node_with_settings(mirrors: &[Origin], packages: &[(&str, &[u8])], sett
     let node = Node::start(&addresses, &format!("{settings}[repos.lab]\nupstreams = {urls:?}\n"));
     fetch_metadata(&node, &mirrors[0]);
     node
+}
+
+#[test]
+fn forwarded_request_for_a_package_reaches_the_mirror_that_has_it() {
+    let mirrors = [(); 3].map(|()| Origin::start());
+    let node = start_node_for_mirrors(&mirrors, b"package");
+    let path = pool_path("tool");
+    let head = || request(&node.address(), "HEAD", &mirrors[0].url(&path), mirrors[0].address(), &[]).status;
+    mirrors[..2].iter().for_each(|mirror| mirror.remove(&path));
+    assert_eq!(head(), 200);
+    mirrors[2].remove(&path);
+    assert_eq!(head(), 404);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use imirror_base::fault::{Cause, Fault};
 use imirror_base::os::clock::Clock;
 use imirror_base::os::hedge::HedgedAttempts;
 use imirror_base::os::tasks;
+use imirror_content::family::ContentClass;
 use imirror_content::rules::hops::NodeHeaderIdentity;
 use imirror_content::rules::version::{
     FileVersion, VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response,
@@ -152,10 +153,10 @@ impl MirrorClient {
         let response = send(cached.map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default()).await?;
         let confirms_cached = cached.is_some_and(|entry| {
             let stored = &entry.head.headers;
-            // Without any validator, a 304 may only mean that this mirror's date is not later than another mirror's.
+            // Without any validator, a 304 may only mean that the mirror's date is not later than the cached one.
             let identifies_version = stored.contains_key(ETAG) || has_validators(&response.headers);
             not_modified_confirms_cached_response(stored, &response.headers)
-                && (identifies_version || !fetch.overrides_date_of(source, stored))
+                && (identifies_version || !fetch.prefers_despite_date(source, stored))
         });
         if response.status != StatusCode::NOT_MODIFIED || confirms_cached {
             return Ok(to_mirror_response(None, response));
@@ -180,7 +181,7 @@ impl MirrorClient {
                 "The signature of this metadata cannot be verified, because the file is not in the cache. Try again.",
             ));
         }
-        let (response, source) = self.first_mirror_response(fetch, method).await?;
+        let (response, source) = self.first_response_with_package(fetch, method).await?;
         if !fetch.plan.may_pass_through()
             && response.status.is_redirection()
             && response.status != StatusCode::NOT_MODIFIED
@@ -191,7 +192,32 @@ impl MirrorClient {
         }
     }
 
-    /// Like [`Self::fetch_for_single_client`], but also returns the source that responded.
+    /// Like [`Self::first_mirror_response`], but tries the next mirror if one lacks a package, as a download does.
+    async fn first_response_with_package(
+        &self,
+        fetch: &FetchRequest,
+        method: &Method,
+    ) -> Result<(UpstreamResponse, Url), Fault> {
+        let is_missing =
+            |response: &UpstreamResponse| matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
+        let first = self.first_mirror_response(fetch, method).await?;
+        if fetch.needed.expected.class != ContentClass::Package || !is_missing(&first.0) {
+            return Ok(first);
+        }
+        let mut others = fetch.clone();
+        let mut last_mirror = first.1.clone();
+        for _ in 1..self.mirror_order.mirror_limit(fetch) {
+            others.sources.retain(|source| *source != last_mirror);
+            match self.first_mirror_response(&others, method).await {
+                Ok((response, mirror)) if is_missing(&response) => last_mirror = mirror,
+                Ok(found) => return Ok(found),
+                Err(_) => break,
+            }
+        }
+        Ok(first)
+    }
+
+    /// Returns the first response that is not a server error, and the source that has sent it.
     pub async fn first_mirror_response(
         &self,
         fetch: &FetchRequest,
