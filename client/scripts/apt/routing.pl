@@ -132,6 +132,8 @@ sub is_private {
   my ($uri) = @_;
   my ($authority, $path) = $uri =~ m{\A\w+://([^/]*)(.*)}s;
   return 1 if $authority =~ /@/ || $uri =~ /[?]/;
+  # A password can contain a slash, so that its start looks like a port.
+  return 1 if $authority =~ /:/ && $path =~ /@/;
   $path =~ s{/pool\K/.*}{}s;
   return 1 if $path =~ m{/priv/[^/]};
   my @parts = (q{}, split m{/}, $path =~ s{/[^/]*[.][^/]*\z}{}r);
@@ -280,10 +282,10 @@ sub with_marked_user_agent {
 
 # Removes manually configured proxies that appear to be nodes, possibly under another name. Such proxies would prevent
 # the fallback to upstream. Other proxy software also uses port 3142, so a proxy on that port that is not in the node
-# list is kept as long as it accepts connections.
+# list is kept as long as it accepts connections. A proxy with a login is always kept.
 sub without_node_proxies {
   my ($message) = @_;
-  my %proxies = map { $_ => 1 } $message =~ m{^Config-Item: Acquire::https?::Proxy[^=\n]*=http://([^/\n]+)/?$}gim;
+  my %proxies = map { $_ => 1 } $message =~ m{^Config-Item: Acquire::https?::Proxy[^=\n]*=http://([^/@\n]+)/?$}gim;
   for my $proxy (keys %proxies) {
     next if !grep({ $_ eq $proxy } @listed_nodes) && ($proxy !~ /:3142\z/ || accepts_connections($proxy));
     $message =~ s{^Config-Item: Acquire::https?::Proxy[^=\n]*=http://\Q$proxy\E/?\n}{}gim;

@@ -114,8 +114,9 @@ apt_plain_url() { # URL
 # Reports whether a source is cached, given the transport's message about its Release file.
 # Reads $work, $node. Sets $why, $user_agent.
 apt_report_source() { # URL MESSAGE
-  # If apt has fallen back from InRelease to Release, only the second result counts.
-  case $1 in */InRelease) ! grep -qF "${1%InRelease}Release: " "$work/apt/files" || return 0 ;; esac
+  # If apt has fallen back from InRelease to Release, only the second result counts. The URL can contain a password, which
+  # every user could read among the arguments of grep.
+  case $1 in */InRelease) ! print_line "${1%InRelease}Release: " | grep -qFf - "$work/apt/files" || return 0 ;; esac
   why=$2 host=${1#*://}
   host=${host%%/*}
   source_name=$(print_line "${1%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')
@@ -142,7 +143,7 @@ apt_report_source() { # URL MESSAGE
 # Reads $work.
 apt_has_skipped_mirror() { # "URL SUITE"
   grep -q ' Mirrorlist' "$work/apt/output" &&
-    [ "$(grep -F " $1 " "$work/apt/output" | sed -n '/Release[.]gpg/!s/^\(...\):[0-9].*/\1/p' | sed '$!d')" = Ign ]
+    [ "$(print_line " $1 " | grep -Ff - "$work/apt/output" | sed -n '/Release[.]gpg/!s/^\(...\):[0-9].*/\1/p' | sed '$!d')" = Ign ]
 }
 
 # Succeeds if the node stores the files of a source, on the route that the transport's message in $why describes.

@@ -190,6 +190,8 @@ is_node_proxy() { # PROXY_URL
   [ "$1" != "$checked_proxy" ] || return "$checked_proxy_status"
   checked_proxy=$1 checked_proxy_status=1 proxy_address=${1#http://} is_proxy_up=''
   proxy_address=${proxy_address%/}
+  # A node needs no login, and every user could read the password in the arguments of the programs below.
+  case $proxy_address in *@*) return 1 ;; esac
   if grep -qsxF -e "$proxy_address" "$HERE/nodes"; then
     checked_proxy_status=0
   elif [ "${proxy_address##*:}" = 3142 ]; then

@@ -695,6 +695,33 @@ fn only_plain_urls_of_a_list_count_as_mirrors() {
 }
 
 #[test]
+fn dnf_hook_states_the_port_of_its_first_mirror() {
+    let code = r#"newline='
+'
+        list_key=metalink list_text=text
+        for first in https://a.example.org/x http://a.example.org/x http://user@a.example.org:81 'http://[::1]/x'; do
+          upstream_urls=$first${newline}http://b.example.org at=
+          state_first_mirror && echo "${at#&imirror-mirror=}"
+        done"#;
+    let script = [installable_script_text("client.sh"), &read_script_sources()["dnf/mirror_list.sh"], code].concat();
+    let output = run_with_interpreter(&["sh"], &script, Stdio::null());
+    assert_eq!(output, "a.example.org:443\na.example.org:80\na.example.org:81\n\n");
+}
+
+/// Every user can read the arguments of a process.
+#[test]
+fn proxy_with_a_login_is_kept_and_passed_to_no_program() {
+    let proxy = "http://user:sesame@proxy.example.org:3142";
+    let code = format!("PATH=/nonexistent; grep() {{ echo \"$@\"; }}; is_node_proxy {proxy} || echo kept");
+    let script = [installable_script_text("client.sh"), &code].concat();
+    assert_eq!(run_with_interpreter(&["sh"], &script, Stdio::null()), "kept\n");
+
+    let setting = format!("Config-Item: Acquire::http::Proxy={proxy}\n");
+    let script = apt_transport_with_main(&format!("print without_node_proxies('{setting}');"));
+    assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), setting);
+}
+
+#[test]
 fn conditional_variables_of_dnf_are_expanded() {
     let code = r#"print_variables() { printf '%s\n' 'v 10' 'v_minor 1' 'empty '; }
         echo 'epel${v_minor:+-z}-$v${v_minor:+.$v_minor} $v$v_minor ${empty:+a}${no:-${v:-b}} ${v:+${no:-c}} $other' |

@@ -72,6 +72,7 @@ use fail_fast::fail_fast_for_ostree;
 use imirror_base::fault::Fault;
 use imirror_content::family::{ContentClass, Family, classify_url, is_libostree};
 use imirror_content::repository::{KnownRepositories, MetadataGenerations};
+use imirror_content::rules::access::has_secret_in_query;
 use imirror_content::rules::build_files::own_label;
 use imirror_content::rules::{carries_credentials, may_select_content};
 use imirror_fetch::{FetchComponents, NodeHandles};
@@ -188,7 +189,7 @@ impl Proxy {
             if classification.family == Some(Family::Containers) { carries_credentials } else { may_select_content };
         let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
         let personal_header = request.headers.keys().find(|name| is_personal(name));
-        let is_cacheable_request = is_get_or_head && personal_header.is_none();
+        let is_cacheable_request = is_get_or_head && personal_header.is_none() && !has_secret_in_query(&request.key);
         let is_download = classification.class.is_repository_content() || self.repos.is_build_file(&request.key);
         if let Some(name) = personal_header.filter(|name| is_download && !carries_credentials(name)) {
             tracing::info!(url = %request.url, "a request bypasses the cache, because it has the unknown header {name}");

@@ -12,7 +12,7 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, StatusCode};
 use imirror_base::fault::{Cause, Fault};
 use imirror_base::os::clock::CachedDateHeader;
-use imirror_common::privacy::redact_login;
+use imirror_common::privacy::{redact_login, redact_secrets_in_urls};
 use imirror_content::Url;
 use imirror_content::rules::copies::Permit;
 use imirror_content::rules::hops::append_via;
@@ -113,7 +113,7 @@ impl ProxyResponse {
     pub(super) fn only_if_cached_miss(request: &ClientRequest) -> Self {
         let text = format!(
             "Gateway Timeout\n\n{} is not cached, and the request allows only a cached response.\n",
-            request.url
+            redact_secrets_in_urls(request.url.as_str())
         );
         Self::text(StatusCode::GATEWAY_TIMEOUT, text, Outcome::Miss)
     }
@@ -125,12 +125,15 @@ impl ProxyResponse {
         let subject = redact_login(subject);
         let title = fault.error_page_title().or(status.canonical_reason()).unwrap_or("Error");
         let outcome = if status == StatusCode::FORBIDDEN { Outcome::Denied } else { Outcome::Error };
+        // The client of a named repository does not know upstream's URL, which can contain a token.
+        let redact = |text: &str| redact_secrets_in_urls(text).into_owned();
+        let (subject, reason) = (redact(&subject), redact(&fault.to_string()));
         let mut response =
-            Self::text(status, format!("{title}\n\nimirror {name} could not serve {subject}:\n{fault}\n"), outcome);
+            Self::text(status, format!("{title}\n\nimirror {name} could not serve {subject}:\n{reason}\n"), outcome);
         if let Ok(value) = HeaderValue::try_from(format!("{name}; fwd=miss; detail={}", fault.cause_label())) {
             response.headers.insert(CACHE_STATUS, value);
         }
-        response.headers.extend(proxy_status_header_value(&fault.to_string()).map(|value| (PROXY_STATUS, value)));
+        response.headers.extend(proxy_status_header_value(&reason).map(|value| (PROXY_STATUS, value)));
         if let Cause::Status { retry_after: Some(retry_after), .. } = &fault.cause {
             response.headers.insert(RETRY_AFTER, retry_after.clone());
         }
@@ -237,6 +240,15 @@ pub(super) fn set_content_length(headers: &mut HeaderMap, length: Option<u64>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_page_omits_the_token_in_upstreams_url() {
+        let url = "https://example.org/0123456789abcdef0123456789abcdef/debian/InRelease";
+        let response = ProxyResponse::from_fault(&Fault::internal(format!("{url} has failed")), url, "lab1");
+        let ResponseContent::Text(text) = response.content else { panic!("an error has a text") };
+        let shown = format!("{text:?} {:?}", response.headers);
+        assert_eq!(shown.matches("https://example.org/***/debian/InRelease").count(), 3, "{shown}");
+    }
 
     /// A downstream cache compares `Expires` with `Date` and accounts for the age itself (RFC 9111, sections 4.2.1 and
     /// 4.2.3).

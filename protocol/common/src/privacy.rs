@@ -41,7 +41,8 @@ pub fn is_private_mirror_list_url(url: &str) -> bool {
 }
 
 fn has_secret(url: &str) -> bool {
-    redact_url(url.split_once("://").map_or(url, |(_, rest)| rest)).is_some()
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    login_length(rest).is_some() || redact_url(rest).is_some()
 }
 
 /// Replaces the login in one URL, address or request target with `***`, so that a message can repeat the value. The

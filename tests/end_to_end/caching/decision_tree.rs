@@ -257,6 +257,9 @@ fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
     assert_eq!(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).status, 504);
     assert_eq!(origin.requests(DEB_PATH).len(), 0);
     assert_eq!(node.get_with_headers(&url, &["Authorization: Basic eDp5"]).status, 200);
+    let with_token = format!("{DEB_PATH}?token=sesame");
+    origin.put(&with_token, origin.page(DEB_PATH));
+    assert_eq!(node.get(&origin.url(&with_token)).status, 200);
     assert!(node.cached_object_paths().is_empty(), "a response to a request with credentials is not cached");
     assert_eq!(node.get(&url).status, 200);
     assert_eq!(node.get_with_headers(&url, &["Cache-Control: only-if-cached"]).status, 200);

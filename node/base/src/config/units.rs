@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use imirror_common::privacy::redact_login;
 use imirror_common::proxy_url::ProxyUrl;
 use ipnet::IpNet;
 
@@ -323,7 +324,8 @@ pub fn parse_host_pattern(text: &str) -> Option<String> {
 /// Parses an absolute `http` or `https` URL that contains no credentials.
 pub(crate) fn parse_http_url(text: &str) -> Option<String> {
     let text = text.trim();
-    let uri: http::Uri = text.parse().ok()?;
+    // The start of a password with a slash can pass for a port.
+    let uri: http::Uri = text.parse().ok().filter(|_| redact_login(text) == text)?;
     let authority = uri.authority().filter(|a| !a.host().is_empty() && !a.as_str().contains('@'));
     // `http::Uri` accepts ports above 65535, so the port needs a separate check.
     let authority = authority.filter(|a| a.as_str() == a.host() || a.port_u16().is_some_and(|port| port > 0));
@@ -453,6 +455,7 @@ mod tests {
             "example.org/x",
             "http://",
             "http://u:p@example.org/",
+            "http://u:12/word@example.org/",
             "http://example.org:99999/",
             "http://example.org/?x",
         ] {

@@ -15,6 +15,7 @@ use http::{HeaderMap, Method, Response, StatusCode};
 use imirror_base::fault::Fault;
 use imirror_cluster::site::Site;
 use imirror_common::node_list::{self, FIXED_LIST_QUERY};
+use imirror_common::privacy::is_private_url;
 use imirror_content::Url;
 use imirror_content::family::classify_url;
 use imirror_content::repository::KnownRepositories;
@@ -234,7 +235,7 @@ impl NodeListRequester<'_> {
 /// The repository that a mirror list or metalink is requested for, resolved to its cache key and its upstream URLs.
 #[derive(Debug)]
 struct ResolvedRepositoryPath {
-    /// The upstream URLs, in order of preference.
+    /// The upstream URLs in order of preference, without those whose token the client does not know.
     upstreams: Vec<Url>,
     key: Url,
 }
@@ -255,11 +256,13 @@ impl ResolvedRepositoryPath {
             None,
         )? {
             ParsedTarget::Resource(url) => {
-                let resolved = repos.resolve(&url);
+                let mut resolved = repos.resolve(&url);
+                resolved.sources.retain(|source| *source == url || !is_private_url(source.as_str()));
                 Ok(Self { upstreams: resolved.sources, key: resolved.key })
             }
             ParsedTarget::Repo { name, rest } => {
-                let resolved = repos.resolve_path(&name, rest.trim_end_matches('/'))?;
+                let mut resolved = repos.resolve_path(&name, rest.trim_end_matches('/'))?;
+                resolved.sources.retain(|source| !is_private_url(source.as_str()));
                 Ok(Self { upstreams: resolved.sources, key: resolved.key })
             }
             ParsedTarget::AboveRepo(path) | ParsedTarget::Registry(path) => Err(unknown_path_error(&path)),

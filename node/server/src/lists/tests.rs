@@ -7,7 +7,12 @@ use super::*;
 fn example_repositories() -> KnownRepositories {
     let repo = Repo {
         aliases: Vec::new(),
-        upstreams: vec!["https://one.example.org/pub/lab".into(), "http://two.example.org".into()],
+        upstreams: vec![
+            "https://one.example.org/pub/lab".into(),
+            "http://two.example.org".into(),
+            // No list may reveal this token.
+            "https://three.example.org/0123456789abcdef0123456789abcdef".into(),
+        ],
         metalink: None,
         keyring: None,
         keep_fresh: None,

@@ -79,15 +79,12 @@ pub enum Secret {
 
 impl Secret {
     pub fn of(url: &Url, headers: &HeaderMap) -> Self {
-        let has_secret = |url: &str| matches!(redact_secrets_in_urls(url), Cow::Owned(_));
         // The paths of other families contain hashes, which look like tokens.
         let is_of_distribution =
             || matches!(classify_url(url).family, Some(Family::Rpm | Family::Deb | Family::Arch | Family::Alpine));
         if headers.keys().any(carries_credentials) {
             Self::Credentials
-        } else if has_secret(url.as_str())
-            && (is_of_distribution() || url.query().is_some_and(|query| has_secret(&format!("http://host/?{query}"))))
-        {
+        } else if has_secret(url.as_str()) && (is_of_distribution() || has_secret_in_query(url)) {
             Self::InUrl
         } else {
             Self::Nothing
@@ -103,8 +100,17 @@ impl Secret {
         }
         let lower_name = |it: &str| if consists_of_words(it) { it.to_ascii_lowercase() } else { it.to_owned() };
         let lowered: String = url.as_str().split_inclusive(['/', '-', '_', '.']).map(lower_name).collect();
-        if matches!(redact_secrets_in_urls(&lowered), Cow::Owned(_)) { secret } else { Self::Nothing }
+        if has_secret(&lowered) { secret } else { Self::Nothing }
     }
+}
+
+fn has_secret(url: &str) -> bool {
+    matches!(redact_secrets_in_urls(url), Cow::Owned(_))
+}
+
+/// Returns whether the query string of `url` seems to contain a password or an access token.
+pub fn has_secret_in_query(url: &Url) -> bool {
+    url.query().is_some_and(|query| has_secret(&format!("http://host/?{query}")))
 }
 
 /// Returns whether `name` has only words of at least three letters, and perhaps a number or a separator at its end.

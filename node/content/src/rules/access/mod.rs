@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::Url;
 
 pub use admitted::Admitted;
-pub use content::{Content, Secret};
+pub use content::{Content, Secret, has_secret_in_query};
 pub use imirror_base::config::is_private_address;
 pub use internal::{InternalReach, Referral};
 pub use sandbox::RequestedUrl;
