@@ -223,6 +223,23 @@ const APT_PEERS_PERL: &str = r#"
 "#;
 
 #[test]
+fn apt_asks_its_mirror_in_an_offline_site_only_if_the_node_has_no_copy() {
+    let code = r#"
+        no warnings 'redefine';
+        *is_site_offline = sub { 1 };
+        *is_missing_on_node = sub { $_[0] =~ /b[.]example/ };
+        for my $host (qw(a b)) {
+          handle_apt_message("600 URI Acquire\nURI: http://$host.example.org/InRelease\nIndex-File: true\n");
+          from_node('103');
+          %pending = ();
+        }"#;
+    let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
+    let output = run_with_interpreter(&["perl"], &script, Stdio::null());
+    let upstream: Vec<_> = output.lines().filter(|line| line.starts_with("upstream")).collect();
+    assert_eq!(upstream, ["upstream 600 http://b.example.org/InRelease"], "{output}");
+}
+
+#[test]
 fn apt_gets_an_old_copy_only_after_the_last_mirror_of_its_list() {
     let code = r#"
         $apt_version = 'apt 2.6.1';

@@ -6,7 +6,7 @@ use std::time::Duration;
 use imirror_base::fault::Fault;
 use imirror_base::os::files::{Durability, FileMode, replace_file};
 use imirror_base::os::tasks;
-use imirror_cluster::declarations::Declarations;
+use imirror_cluster::declarations::{Declaration, Declarations};
 use imirror_cluster::queries::PeerQuery;
 use imirror_protocol::MemberStatus;
 use imirror_telemetry::status::{DeclarationResult, DeclaredOutage};
@@ -19,7 +19,7 @@ const FILE_NAME: &str = "declarations";
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The content of the file. It is ignored after the node has joined another site.
+/// The content of the file.
 #[derive(Serialize, Deserialize)]
 struct SavedDeclarations {
     site: String,
@@ -36,7 +36,11 @@ impl Components {
     pub(super) async fn restore_declarations(&self) {
         let path = self.config.state_dir.join(FILE_NAME);
         let saved = tasks::run_blocking("load the site's declarations", move || read_saved(&path)).await.ok().flatten();
-        if let Some(saved) = saved.filter(|saved| saved.site == self.site.site_id().to_string()) {
+        if let Some(mut saved) = saved {
+            // A new token looks like a move to another site, which must not go offline. The packages keep their protection.
+            if saved.site != self.site.site_id().to_string() {
+                saved.declarations.offline = Declaration::default();
+            }
             self.apply_declarations(&saved.declarations);
             *self.declarations.lock().await = saved.declarations;
         }

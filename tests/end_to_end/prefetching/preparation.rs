@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use imirror_tests::metadata::fetch_metadata;
-use imirror_tests::node::{Node, run_prefetch_command};
+use imirror_tests::node::{Node, reserve_loopback_port, run_prefetch_command};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository};
 use imirror_tests::site::{start_site, start_site_with_config};
@@ -120,6 +120,24 @@ fn unknown_and_oversized_packages_are_refused_before_any_download() {
     assert!(code == 1 && output.contains("lab2 can keep 5.0 MiB"), "{output}");
     assert_eq!(origin.body_bytes_sent(".deb"), 0);
     assert!(site[0].status()["preparation"].is_null());
+}
+
+#[test]
+fn new_token_ends_the_offline_state_but_keeps_the_prepared_packages() {
+    let origin = Origin::start();
+    publish_repository(&origin, 1, &[package("vlc", 1, "", 100)]);
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+    run_command(&mut node.command(&["site", "new"]));
+    node.run();
+    fetch_metadata(&node, &origin);
+    assert_eq!(run_prefetch_command(&node, &["run", "vlc"]).0, 0);
+    run_command(&mut node.command(&["offline"]));
+
+    node.stop();
+    run_command(&mut node.command(&["site", "new", "--force"]));
+    node.run();
+    node.wait_for(|| status(&node).contains(" ready for an outage until"));
+    assert!(node.status()["offline"]["until"].is_null());
 }
 
 #[test]

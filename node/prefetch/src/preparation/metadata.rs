@@ -12,7 +12,7 @@ use imirror_content::repository::{ContentId, ListedFile, RepositoryView};
 use imirror_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{Preparer, Round};
+use super::{Preparer, Round, first_declaration_in_force};
 use crate::plan::is_repository_in_use;
 use crate::{METADATA_REVALIDATION_AGE_MAX, PEER_QUERY_TIMEOUT};
 
@@ -55,9 +55,9 @@ fn missing_companions(kept: &[ListedFile], listed: Vec<ListedFile>) -> Vec<Liste
 
 impl Preparer {
     pub(super) fn repositories_in_use(&self) -> Vec<RepositoryView> {
-        let now = self.node.clock.now();
+        let declared_at = first_declaration_in_force(&self.packages.borrow(), self.node.clock.now());
         let mut views = self.prefetcher.permitted_repositories();
-        views.retain(|view| is_repository_in_use(view, now));
+        views.retain(|view| is_repository_in_use(view, declared_at));
         views
     }
 

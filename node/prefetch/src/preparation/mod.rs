@@ -70,6 +70,11 @@ fn names_in_force(packages: &BTreeMap<String, Declaration>, now: Timestamp) -> V
     packages.iter().filter(|(_, it)| it.end_if_in_force(now).is_some()).map(|(name, _)| name.clone()).collect()
 }
 
+/// Returns the time at which a repository must have been in use. Its clients need not refresh during an outage.
+fn first_declaration_in_force(packages: &BTreeMap<String, Declaration>, now: Timestamp) -> Timestamp {
+    packages.values().filter(|it| it.end_if_in_force(now).is_some()).map(|it| it.made_at).fold(now, Timestamp::min)
+}
+
 fn latest_declaration(packages: &BTreeMap<String, Declaration>) -> Timestamp {
     packages.values().map(|it| it.made_at).max().unwrap_or_default()
 }
@@ -150,7 +155,7 @@ impl Preparer {
         names: Vec<String>,
         bytes_max: u64,
     ) -> Result<PrefetchPlan, String> {
-        let now = self.node.clock.now();
+        let declared_at = first_declaration_in_force(&self.packages.borrow(), self.node.clock.now());
         let plan = run_planning(move || {
             let options = PlanOptions {
                 requests: &RequestCounts::new(),
@@ -159,7 +164,7 @@ impl Preparer {
                 is_for_outage: true,
                 bytes_max,
             };
-            plan_prefetch(&views, options, now)
+            plan_prefetch(&views, options, declared_at)
         });
         plan.await.map_err(|error| format!("cannot plan the downloads: {error}"))
     }
@@ -329,5 +334,20 @@ impl Preparer {
             return None;
         }
         Some(download.map_or_else(|fault| fault.to_string(), |()| "the node could not cache it".into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repositories_are_judged_as_of_the_first_declaration_until_it_ends() {
+        let days = |count: u64| Duration::from_hours(24 * count);
+        let day = |number| Timestamp::default() + days(number);
+        let declare = |name: &str, made_at, period| (name.into(), Declaration::default().replacement(made_at, period));
+        let packages = BTreeMap::from([declare("vlc", day(1), days(60)), declare("gimp", day(10), days(60))]);
+        let times = [40, 65, 80].map(|number| first_declaration_in_force(&packages, day(number)));
+        assert_eq!(times, [1, 10, 80].map(day));
     }
 }
