@@ -201,10 +201,10 @@ impl FetchRequest {
             && find_supplier(copy, std::slice::from_ref(mirror)).is_none()
     }
 
-    /// Returns whether the top-level metadata on `mirror` counts whatever its date. A publisher can withdraw an update by
+    /// Returns whether the metadata on `mirror` counts whatever its date. A publisher can withdraw an update by
     /// restoring the previous files, which looks the same as a lagging server.
     pub fn accepts_older_version_from(&self, mirror: &Url) -> bool {
-        self.is_for_hook && self.conditions.is_top_level && self.own_mirror() == Some(mirror)
+        self.is_for_hook && self.own_mirror() == Some(mirror)
     }
 
     /// Returns whether the version on `mirror` replaces `copy` although it has an earlier `Last-Modified`.

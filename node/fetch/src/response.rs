@@ -32,7 +32,7 @@ use super::stored::StoredCopies;
 use super::{
     ActiveDownloads, BufferedResponse, ChecksumMismatches, DelayedUpdates, DownloadParameters, FetchOutcome,
     FetchRequest, FileMismatch, MetadataSource, NewTopLevelMetadata, NodeHandles, SourceOutcome, Sources,
-    UpdateDelayReason,
+    UpdateDelayReason, facts_of_entry,
 };
 
 /// The results from the mirrors that have been tried so far.
@@ -531,10 +531,11 @@ impl ResponseEvaluator {
 
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
     /// serve the older version for long enough, or to the same client again, upstream is assumed to have rolled back.
-    /// Any file but top-level metadata is replaced at once, because a client cannot notice that it has been withdrawn.
+    /// A build tool gets upstream's version at once, because it cannot notice that the cached one has been withdrawn.
     pub fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
-        fetch.conditions.is_top_level
-            && !fetch.is_retry
+        !fetch.is_retry
+            && !fetch.is_for_build_tool
+            && fetch.needed.may_prefer_newer(facts_of_entry(entry))
             && self.delayed_updates.should_delay_update(
                 fetch.key,
                 UpdateDelayReason::Older,

@@ -178,7 +178,9 @@ impl ClientService {
         run: Option<HookRun>,
         is_timed: bool,
     ) -> ProxyResponse {
+        // In an apt source without a Release file, the index takes that file's place.
         let needs_new_confirmation = root::locate_top_level_metadata(url).is_some()
+            || classify_url(url).family == Some(Family::Deb)
             || MetadataSignature::metadata_url_for_signature(url).is_some();
         let request = ClientRequest { needs_new_confirmation, ..request };
         let handling = self.serve_live_metadata(&request, url, run);

@@ -189,14 +189,12 @@ fn hook_gets_the_older_metadata_of_its_mirror_and_other_clients_keep_the_newer()
 }
 
 #[test]
-fn withdrawn_package_or_unlisted_index_is_replaced_at_once() {
+fn hook_gets_the_restored_index_of_a_source_without_a_release_file() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    for path in ["/tool_latest_amd64.deb", "/flat/Packages.gz"] {
-        for (content, date) in [("bad", "Tue, 03 Jan 2023 03:04:05 GMT"), ("good", "Mon, 02 Jan 2023 03:04:05 GMT")] {
-            origin.put(path, Page::new(content.into()).with_last_modified(date));
-            assert_eq!(node.get(&origin.url(path)).body, content.as_bytes(), "{path}");
-        }
+    for (content, date) in [("bad", "Tue, 03 Jan 2023 03:04:05 GMT"), ("good", "Mon, 02 Jan 2023 03:04:05 GMT")] {
+        origin.put("/flat/Packages.gz", Page::new(content.into()).with_last_modified(date));
+        assert_eq!(node.get(&format!("/-/live/{}/flat/Packages.gz", origin.address())).body, content.as_bytes());
     }
 }
 

@@ -336,6 +336,15 @@ impl Requirement {
         })
     }
 
+    /// Returns whether `copy` may be preferred for a while if all mirrors have an older version, because they may be
+    /// lagging. A package is not preferred if its metadata may list the older build.
+    pub fn may_prefer_newer(&self, copy: CopyFacts<'_>) -> bool {
+        if self.expected.class != ContentClass::Package {
+            return true;
+        }
+        self.listed.retained.is_empty() && copy.confirmed_at >= self.not_before
+    }
+
     /// Returns whether a parent cache must not respond from its own copy.
     pub fn distrusts_parent_caches(&self) -> bool {
         let is_build_uncertain = self.expected.digest().is_none() && self.listed.has_several_builds();

@@ -103,6 +103,8 @@ struct Response {
     needs_digest: bool,
     has_asked_upstream: bool,
     has_downloaded: bool,
+    /// Whether the node has kept a copy although the mirror has an older version.
+    has_kept_newer: bool,
 }
 
 impl World {
@@ -198,10 +200,13 @@ impl World {
                 Verdict::Revalidate if may_ask => {
                     response.has_asked_upstream = true;
                     let is_same = !request.is_outage && server.has_same_validators(copy.build, self.on_mirror);
+                    let is_own_and_newer =
+                        (holder, copy.build, copy.progress) == (request.node, Second, Progress::Stored);
+                    response.has_kept_newer = !is_same && is_own_and_newer && needed.may_prefer_newer(facts);
                     if is_same {
                         copy.precedes_metadata = false;
                         after_revalidation(needed, facts, UpstreamResult::Confirmed)
-                    } else if request.is_outage {
+                    } else if request.is_outage || response.has_kept_newer {
                         after_revalidation(needed, facts, UpstreamResult::Unconfirmed)
                     } else {
                         break;
@@ -305,7 +310,8 @@ impl World {
         let is_indistinguishable =
             server.has_same_validators(build, self.on_mirror) && (is_arriving || listed.is_none_or(|it| it == build));
         require(
-            is_unchallenged && has_lifetime || is_indistinguishable && response.has_asked_upstream,
+            is_unchallenged && (has_lifetime || response.has_kept_newer)
+                || is_indistinguishable && response.has_asked_upstream,
             "upstream decides",
         )
     }
