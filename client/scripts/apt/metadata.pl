@@ -91,9 +91,11 @@ sub handle_metadata {
 }
 
 # Returns the URL of the node's old copy of top-level metadata. Returns undef if apt has another mirror to try, if the
-# source bypasses the cache, or for PackageKit, which would report no updates without showing the warning.
+# source bypasses the cache, with `--error-on=any`, or for PackageKit, which would report no updates without showing the
+# warning.
 sub url_of_old_copy {
   my ($request) = @_;
+  return if ($setting{'apt::update::error-mode'} // q{}) eq 'any';
   return if $apt_pid && read_file("/proc/$apt_pid/comm") eq "packagekitd\n";
   my $uri = field($request, 'URI');
   my $name = substr $uri, length directory_of($uri);

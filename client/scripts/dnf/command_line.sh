@@ -18,13 +18,20 @@ classify_command() { # PROCESS
   case ${1##*/} in packagekitd | dnf5daemon-server) refuses_old_copies=yes ;; esac
   # Skip an interpreter and its options.
   while [ $# -gt 0 ]; do
-    case ${1##*/} in dnf | dnf[45] | dnf-3 | dnf5-in-front | yum | microdnf) break ;; *) shift ;; esac
+    case ${1##*/} in
+      dnf | dnf[45] | dnf-3 | dnf5-in-front | yum | microdnf) break ;;
+      # These programs stand for one subcommand.
+      repoquery | reposync) words=${1##*/}/ && break ;;
+      yumdownloader) words=download/ && break ;;
+    esac
+    shift
   done
   [ $# -gt 0 ] && shift || return 0
   previous=''
   for word; do
     case $word in
       --url | --urls | --location | --dump-* | *'%{location}'* | *'%{remote_location}'*) command_kind=urls && return ;;
+      -u) case $words in download/* | reposync/*) command_kind=urls && return ;; esac ;;
       --complete=* | --help | -h | --version | installed | --installed) command_kind=local && return ;;
       --tim* | timer) is_timer=yes ;;
       --refresh) is_refreshing=yes ;;

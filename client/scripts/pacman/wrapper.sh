@@ -41,7 +41,7 @@ parse_arguments() { # ARGUMENT…
     case $1 in --config | --config=*) is_rereadable "$config" || flags=${flags}p ;; esac
     # The value of an option is not a target.
     case ${1%%b*}:$1 in
-      *:--config | *:--dbpath | *:--logfile) [ $# = 1 ] || shift ;;
+      *:--config | *:--dbpath | *:--logfile | *:--color | *:--cachedir) [ $# = 1 ] || shift ;;
       --* | *r*:* | [!-]*) ;;
       *:-*b?*) database_directory=${1#*b} ;;
       *:-*b)

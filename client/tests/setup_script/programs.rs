@@ -653,7 +653,7 @@ fn listed_apt_mirror_counts_as_skipped_only_if_its_release_file_has_failed() {
     {
         let work = tempfile::tempdir().unwrap();
         let script = format!(
-            "{setup}work='{}'; mkdir $work/apt; printf '%s:1 URL SUITE %s\\n' Get Mirrorlist {lines} |
+            "{setup}print_line() {{ echo \"$1\"; }}; work='{}'; mkdir $work/apt; printf '%s:1 URL SUITE %s\\n' Get Mirrorlist {lines} |
                sed 1s/SUITE// >$work/apt/output; apt_has_skipped_mirror 'URL SUITE'; printf $?",
             work.path().display()
         );
@@ -736,6 +736,21 @@ fn proxy_with_a_login_is_kept_and_passed_to_no_program() {
     let setting = format!("Config-Item: Acquire::http::Proxy={proxy}\n");
     let script = apt_transport_with_main(&format!("print without_node_proxies('{setting}');"));
     assert_eq!(run_with_interpreter(&["perl"], &script, Stdio::null()), setting);
+}
+
+#[test]
+fn dnf_commands_that_print_urls_are_recognised_under_every_name() {
+    for (command, kind) in [
+        ("python3 /usr/bin/yumdownloader --urls hello", "urls"),
+        ("python3 /usr/bin/yumdownloader hello", "download"),
+        ("python3 /usr/bin/repoquery --location hello", "urls"),
+        ("dnf reposync -u", "urls"),
+        ("python3 -u /usr/bin/dnf reposync", "download"),
+    ] {
+        let code = format!("exec() {{ echo {command}; }}; classify_command $$; printf $command_kind");
+        let script = read_script_sources()["dnf/command_line.sh"].clone() + &code;
+        assert_eq!(run_with_interpreter(&["bash"], &script, Stdio::null()), kind, "{command}");
+    }
 }
 
 #[test]

@@ -155,6 +155,16 @@ fn later_command_does_not_downgrade_to_an_old_copy_that_replaced_no_metadata() {
 
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
+fn apt_gets_no_old_copy_if_every_error_is_to_be_fatal() {
+    let lab = HooksFixture::new("dash");
+    let (refresh, path) = REFRESH_COMMANDS[0];
+    refresh_and_break_mirror(&lab, refresh, path);
+    assert_gets_old_copy(&lab, refresh);
+    assert_fails_without_old_copy(&lab, "apt-get update --error-on=any");
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn packagekit_gets_no_old_copy_from_the_hooks_inside_apt_and_dnf() {
     let lab = HooksFixture::new("dash");
     lab.client.sh("echo skip_if_unavailable=0 >>/etc/yum.repos.d/lab.repo; mkdir /apt /dnf
