@@ -296,6 +296,26 @@ mod tests {
     }
 
     #[test]
+    fn status_names_the_active_clients_whose_hooks_use_plain_http() {
+        let now = Timestamp(30 * 86_400_000);
+        let client = |name: &str, version: &str, last_seen| ClientStatistics {
+            name: name.into(),
+            client_version: Some(version.into()),
+            last_seen,
+            ..ClientStatistics::default()
+        };
+        let mut status = Status::example();
+        status.clients = vec![
+            client("192.0.2.1", "0.15.0+12345678", now),
+            client("192.0.2.2", "0.16.0+12345678", now),
+            client("192.0.2.3", "0.15.0+12345678", Timestamp(0)),
+        ];
+        let problems = status.problems(&Default::default(), now);
+        let note = problems.iter().find(|problem| problem.summary.contains("plain HTTP")).unwrap();
+        assert_eq!((note.reason.as_str(), note.kind.is_alarm()), ("192.0.2.1", false));
+    }
+
+    #[test]
     fn clients_are_searched_filtered_and_sorted() {
         let now = Timestamp(30 * 86_400_000);
         let client = |number: u64, host_name: &str, system: &str, version: &str, days: u64| ClientStatistics {

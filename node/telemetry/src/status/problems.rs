@@ -16,6 +16,9 @@ const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
 
 const NAMED_CLIENTS_MAX: usize = 5;
 
+/// The first release whose hooks reach a node over TLS.
+const FIRST_VERSION_WITH_TLS: &str = "0.16.0";
+
 /// The kinds of problem, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProblemKind {
@@ -195,6 +198,7 @@ impl Status {
         problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
         problems.extend(self.missing_logins());
         problems.extend(self.bypass_problems(now));
+        problems.extend(self.hooks_without_tls(now));
         problems.extend(outages);
         problems.extend(self.offline.map(|outage| {
             const END: &str = "Run `sudo imirror offline --end` when the uplink works again";
@@ -290,6 +294,17 @@ impl Status {
             );
         }
         problems
+    }
+
+    fn hooks_without_tls(&self, now: Timestamp) -> Option<Problem> {
+        let mut clients = self.site_clients();
+        clients.retain(|(_, client)| client.is_older_than(FIRST_VERSION_WITH_TLS) && !client.is_silent(now));
+        let mut names = Vec::from_iter(clients.iter().take(NAMED_CLIENTS_MAX).map(|(_, it)| it.display_name()));
+        names.extend((clients.len() > NAMED_CLIENTS_MAX).then_some("and others"));
+        let summary = "clients with earlier hooks use plain HTTP".into();
+        let advice = "Run the setup command again on the clients that `sudo imirror clients --outdated` lists";
+        let problem = Problem::new(ProblemKind::Client, &clients.first()?.1.name, summary, advice);
+        Some(problem.because(&names.join(", ")).with_hint("Repeat their setup"))
     }
 
     fn client_problems(&self, now: Timestamp) -> Vec<Problem> {
