@@ -22,12 +22,17 @@ sub choose_node {
   my @options = ('--owner', $$);
   push @options, '--server', "$scheme://$server" if $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK};
   my $relay = start_probe(sub { exec "$HERE/imirror", qw(client relay), @options }, $CHOOSE_TIMEOUT);
-  # Load these modules while the relay starts. Each later probe would otherwise load them again.
-  eval { require Fcntl; require Socket } or debug('Perl cannot load its modules for sockets');
+  load_socket_modules();
   my $output = finish_probe($relay);
   $is_declared_offline = $output =~ /\S \S+ offline\b/;
   $lacks_logins = $output =~ / no-logins$/;
   return $output =~ /\A(127[.]0[.]0[.]1:\d+) ([\w.:\[\]-]+)/a;
+}
+
+# Loads the modules that each probe would otherwise load again. Perl panics if a signal's handler exits meanwhile.
+sub load_socket_modules {
+  local @SIG{qw(INT TERM HUP)} = ('DEFAULT') x 3;
+  return eval { require Fcntl; require Socket };
 }
 
 sub is_relayed { return $node ne $node_name }

@@ -184,9 +184,9 @@ sub fall_back {
   if ($is_metadata && is_site_offline()) {
     # Neither error is transient, so an old copy follows at once.
     return reply($response) if $reason eq 'HttpError404';
-    # Without such a copy, the mirror is the only chance, and it may be within the site.
+    # Without such a copy, a mirror within the site can still work.
     return reply("400 URI Failure\nURI: $uri\nMessage: imirror: The site is declared offline.\n")
-      if !is_top_level_metadata($request) || !url_of_old_copy($request) || may_have_old_copy($request);
+      if is_top_level_metadata($request) && may_have_old_copy($request) || !is_internal($uri);
   }
 
   my $hides_error = is_hidden_error($uri, $node_url, $response);

@@ -162,7 +162,7 @@ fn command_and_status_name_a_package_that_is_missing() {
 fn prepared_packages_are_not_evicted_even_after_a_restart_until_their_protection_ends() {
     let origin = Origin::start();
     publish_repository(&origin, 1, &[package("vlc", 1, "", 4 << 20)]);
-    let address = imirror_tests::node::reserve_loopback_port();
+    let address = reserve_loopback_port();
     let mut node = Node::new(address, &[origin.address()], "").with_env_var("IMIRROR_CACHE_SIZE", "10MiB");
     node.run();
     fetch_metadata(&node, &origin);
