@@ -309,10 +309,12 @@ mod tests {
             client("192.0.2.1", "0.15.0+12345678", now),
             client("192.0.2.2", "0.16.0+12345678", now),
             client("192.0.2.3", "0.15.0+12345678", Timestamp(0)),
+            ClientStatistics { follows_site: Some(false), client_version: None, ..client("192.0.2.4", "", now) },
+            ClientStatistics { machine_id: Some("ab".into()), ..client("ab", "0.15.0+12345678", now) },
         ];
         let problems = status.problems(&Default::default(), now);
         let note = problems.iter().find(|problem| problem.summary.contains("plain HTTP")).unwrap();
-        assert_eq!((note.reason.as_str(), note.kind.is_alarm()), ("192.0.2.1", false));
+        assert_eq!((note.reason.as_str(), note.kind.is_alarm()), ("192.0.2.1, 192.0.2.4", false));
     }
 
     #[test]

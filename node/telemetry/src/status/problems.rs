@@ -298,11 +298,17 @@ impl Status {
 
     fn hooks_without_tls(&self, now: Timestamp) -> Option<Problem> {
         let mut clients = self.site_clients();
-        clients.retain(|(_, client)| client.is_older_than(FIRST_VERSION_WITH_TLS) && !client.is_silent(now));
+        clients.retain(|(_, client)| {
+            let lacks_binary = client.follows_site.is_some() && client.client_version.is_none();
+            // A machine gets another ID with each token, and its earlier row then has no address.
+            let is_current = !client.is_silent(now) && client.machine_id.as_ref() != Some(&client.name);
+            is_current && (lacks_binary || client.is_older_than(FIRST_VERSION_WITH_TLS))
+        });
         let mut names = Vec::from_iter(clients.iter().take(NAMED_CLIENTS_MAX).map(|(_, it)| it.display_name()));
         names.extend((clients.len() > NAMED_CLIENTS_MAX).then_some("and others"));
-        let summary = "clients with earlier hooks use plain HTTP".into();
-        let advice = "Run the setup command again on the clients that `sudo imirror clients --outdated` lists";
+        let summary = "some clients' hooks use plain HTTP".into();
+        let advice = "Run the setup command again there, without `--no-binary`. `sudo imirror clients` shows each \
+                      client's version";
         let problem = Problem::new(ProblemKind::Client, &clients.first()?.1.name, summary, advice);
         Some(problem.because(&names.join(", ")).with_hint("Repeat their setup"))
     }
