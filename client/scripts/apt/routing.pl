@@ -132,8 +132,8 @@ sub is_private {
   my ($uri) = @_;
   my ($authority, $path) = $uri =~ m{\A\w+://([^/]*)(.*)}s;
   return 1 if $authority =~ /@/ || $uri =~ /[?]/;
-  # A password can contain a slash, so that its start looks like a port.
-  return 1 if $authority =~ /:/ && $path =~ /@/;
+  # A password can contain a slash, so that its start looks like a port. A directory such as `@group` is no login.
+  return 1 if $authority =~ /:.*\D/ && $path =~ /@/ || $authority =~ /:/ && $path =~ m{[^/]@};
   $path =~ s{/pool\K/.*}{}s;
   return 1 if $path =~ m{/priv/[^/]};
   my @parts = (q{}, split m{/}, $path =~ s{/[^/]*[.][^/]*\z}{}r);

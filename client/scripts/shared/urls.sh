@@ -137,8 +137,9 @@ is_private() { # URL [list]
   url_rest=${1#*://}
   case ${url_rest%%[/?]*} in
     *@*) return 0 ;;
-    # A password can contain a slash, so that its start looks like a port.
-    *:*) case $url_rest in *@*) return 0 ;; esac ;;
+    # A password can contain a slash, so that its start looks like a port. A directory such as `@group` is no login.
+    *:*[!0-9]*) case $url_rest in *@*) return 0 ;; esac ;;
+    *:*) case $url_rest in *[!/]@*) return 0 ;; esac ;;
   esac
   case ${2:-}:$url_rest in
     list:*\?*) selects_only_mirrors "${url_rest#*\?}" && ! is_token "${url_rest#*\?}" || return 0 ;;
