@@ -130,6 +130,7 @@ class Node:
         return int(Path(f"/proc/{self.process.pid}/status").read_text().split("RssAnon:")[1].split()[0]) << 10
 
     def disk_bytes(self, *paths: str) -> int:
-        """Omits the access log, which grows until it is rotated at a fixed size."""
-        command = ["du", "--bytes", "--total", "--exclude=access.log*", *paths]
+        """Counts the allocated blocks, because the index reserves its space in large steps. Omits the access log, which
+        grows until it is rotated at a fixed size."""
+        command = ["du", "--block-size=1", "--total", "--exclude=access.log*", *paths]
         return int(subprocess.run(command, cwd=self.directory, capture_output=True, check=False).stdout.split()[-2])
