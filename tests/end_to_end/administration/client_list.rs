@@ -108,8 +108,10 @@ fn one_client_among_200_is_found_and_shows_its_activity_without_file_names() {
     assert!(browser.element_text(".pages").contains("10 of 200 clients") && browser.eval(rows) == 10);
 
     browser.open(&format!("http://{}/-/", node.address()));
+    browser.eval("document.querySelector('#notes').open = true");
     let state = browser.element_text("#state");
     assert!(state.contains("Healthy") && state.contains(&format!("localhost requested {retired}")), "{state}");
+    assert!(state.contains("hooks use plain HTTP"), "{state}");
     check_appearance(&mut browser, "200-clients-overview");
     follow(&mut browser, "#state li a");
     let cached = "[...document.querySelectorAll('#client-requests tbody tr')].reduce((sum, row) => sum + +row.cells[1].innerText, 0)";

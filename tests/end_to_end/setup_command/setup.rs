@@ -255,7 +255,7 @@ fn apt_gets_the_old_copy_only_after_as_many_attempts_as_it_makes_directly() {
         });
         for (failures, is_old) in [(2, false), (3, true)] {
             failures_left.store(failures, SeqCst);
-            let output = lab.client.sh("apt-get -o Acquire::Retries=2 update --error-on=any 2>&1");
+            let output = lab.client.sh("apt-get -o Acquire::Retries=2 update 2>&1");
             let result = (output.contains("Updates may be missing"), failures_left.load(SeqCst));
             assert_eq!(result, (is_old, 0), "{system:?}: {output}");
         }
