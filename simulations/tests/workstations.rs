@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use imirror_protocol::message::Message;
-use imirror_protocol::{Cluster, Input, Key};
+use imirror_protocol::{Cluster, Input, Key, NetworkInterface};
 use imirror_simulations::checks::{inventory_copies_are_current, member_lists_are_correct};
 use imirror_simulations::scenarios::school_week;
 use imirror_simulations::{NetworkModel, World};
@@ -57,6 +57,21 @@ fn workstations_download_through_the_server_and_share_without_it() {
         world.crash_node(SERVER);
         download(&mut world, OTHER_KEY, &WORKSTATIONS);
         assert_eq!([KEY, OTHER_KEY].map(|key| world.data.upstream_fetches[&key]), [1, 1], "seed {seed}");
+    }
+}
+
+#[test]
+fn wired_workstation_that_takes_the_lead_from_a_laptop_also_downloads_through_the_server() {
+    for (seed, head_start) in (0..20).map(|seed| (seed, Duration::from_micros(200 * seed))) {
+        let mut world = mixed_site(seed);
+        world.handle_input(1, Input::Interface(NetworkInterface { speed: None, is_wireless: true }));
+        world.handle_input(2, Input::Interface(NetworkInterface { speed: Some(1000), is_wireless: false }));
+        world.run(Duration::from_secs(2));
+        world.start_client_request(1, KEY);
+        world.run(head_start);
+        download(&mut world, KEY, &[2]);
+        assert_eq!(world.data.upstream_fetches[&KEY], 1, "seed {seed}");
+        assert_eq!(world.data.nodes_with_object(KEY), [0, 1, 2], "seed {seed}");
     }
 }
 

@@ -73,9 +73,7 @@ impl Cluster {
             return;
         }
         self.recompute_zones_if_changed();
-        if let Some(route) = self.route_without_lease(key, details)
-            && broken.is_none()
-        {
+        if let Some(route) = self.route_without_lease(key, broken, details) {
             return self.out.push(Output::Routed { key, route });
         }
         let scope = self.initial_lease_scope();

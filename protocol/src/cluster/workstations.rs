@@ -55,15 +55,23 @@ impl Cluster {
     }
 
     /// Returns the source for a download that needs no lease, if this node is a workstation.
-    pub(super) fn route_without_lease(&self, key: Key, details: LeaseRequestDetails) -> Option<DownloadRoute> {
+    pub(super) fn route_without_lease(
+        &self,
+        key: Key,
+        broken: Option<NodeId>,
+        details: LeaseRequestDetails,
+    ) -> Option<DownloadRoute> {
+        // The server may already be downloading the file for a workstation that has failed or lost the lead. It cannot
+        // read from this node, so a download from upstream would be a second one.
         if let Some(server) = self.delegated_server(key)
             && details.can_delegate
+            && broken.is_none_or(|peer| self.is_workstation(peer))
         {
             return Some(DownloadRoute::Parent(server));
         }
         // The caller has not tried the peers that have the file only under its URL, if they had not been pinged yet.
         let alias = details.alias?;
-        if !self.config.is_workstation {
+        if !self.config.is_workstation || broken.is_some() {
             return None;
         }
         let first_source = |key| self.plan_download_from_peers(key).sources.first().map(|source| source.peer);
