@@ -2,8 +2,8 @@
 //!
 //! The purge message that nodes exchange includes how long ago the purge was requested, and a file that has been
 //! revalidated with upstream since then is kept. A file that upstream has deleted is also kept while a repository's
-//! metadata still lists it. A node that is down receives the message when it is up again. Until then, its peers refuse
-//! its copies of the purged files.
+//! metadata still lists it, or while the site is prepared for an outage with it. A node that is down receives the message
+//! when it is up again. Until then, its peers refuse its copies of the purged files.
 //!
 //! The parsed metadata of a repository ends when an operator purges its top-level metadata, or when that has long been
 //! unused. A 404 does not end it, because the repository's cached packages would then be deleted too.
@@ -103,9 +103,10 @@ impl Purger {
             let _ = tasks::run_blocking("wait for the cache index", move || store.wait_until_index_is_complete()).await;
         }
         let generations = self.generations.clone();
+        let store = self.store.clone();
         let should_remove = move |entry: &CacheEntry| {
-            entry.revalidated_at() <= cutoff
-                && (cause == message::PurgeCause::Purged || !generations.is_listed_in_retained_metadata(&entry.url))
+            let is_needed = || generations.is_listed_in_retained_metadata(&entry.url) || store.is_protected(entry);
+            entry.revalidated_at() <= cutoff && (cause == message::PurgeCause::Purged || !is_needed())
         };
         match target {
             PurgeTarget::Keys(keys) => {

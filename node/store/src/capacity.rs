@@ -485,8 +485,7 @@ impl Store {
         // directly, so the queued entry would be written after the removal. The entry would then reappear although its
         // disk space had been given to another download.
         let is_unwritten = self.0.index.has_pending_entry_for_object(&entry.object);
-        let is_protected = self.0.observer.get().is_some_and(|observer| observer.is_protected(entry));
-        !(in_use || is_unwritten || is_protected || self.is_digest_alias_of_url(entry))
+        !(in_use || is_unwritten || self.is_protected(entry) || self.is_digest_alias_of_url(entry))
     }
 
     /// Samples `count` index entries, starting at the key `from`, and returns the least valuable ones in `scope`.

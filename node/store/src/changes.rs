@@ -57,6 +57,11 @@ impl Store {
         let _ = self.0.observer.set(observer);
     }
 
+    /// Returns whether an administrator has asked the node to keep this file.
+    pub fn is_protected(&self, entry: &CacheEntry) -> bool {
+        self.0.observer.get().is_some_and(|observer| observer.is_protected(entry))
+    }
+
     /// Makes an index change visible to lookups before it is written to disk. The caller must hold the lock from
     /// `lock_entry_changes`, which serialises such changes.
     pub(super) fn make_change_visible_to_lookups(&self, change: &IndexChange) {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use imirror_tests::metadata::fetch_metadata;
+use imirror_tests::metadata::{RELEASE_PATH, fetch_metadata};
 use imirror_tests::node::{Node, reserve_loopback_port, run_prefetch_command};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::repositories::{create_pacman_repository, create_rpm_repository};
@@ -138,6 +138,33 @@ fn new_token_ends_the_offline_state_but_keeps_the_prepared_packages() {
     node.run();
     node.wait_for(|| status(&node).contains(" ready for an outage until"));
     assert!(node.status()["offline"]["until"].is_null());
+}
+
+#[test]
+fn prepared_metadata_outlasts_a_404_until_its_protection_ends() {
+    let origin = Origin::start();
+    publish_repository(&origin, 1, &[package("vlc", 1, "", 100)]);
+    let site = start_site(2, &origin);
+    fetch_metadata(&site[0], &origin);
+    assert_eq!(run_prefetch_command(&site[0], &["run", "vlc"]).0, 0);
+    let release = origin.page(RELEASE_PATH).body.to_vec();
+    origin.remove(RELEASE_PATH);
+    let url = origin.url(RELEASE_PATH);
+    let refresh = |node: &Node| node.get_with_headers(&url, &["Cache-Control: max-age=0"]).status;
+    assert_eq!([&site[0], &site[1], &site[0]].map(refresh), [404; 3]);
+
+    run_command(&mut site[0].command(&["offline"]));
+    let kept = format!("/-/kept/1/{}/-file-{RELEASE_PATH}", origin.address());
+    for node in &site {
+        assert_eq!(node.request("GET", &kept, &node.address(), &[]).body, release);
+    }
+
+    run_command(&mut site[0].command(&["offline", "--end"]));
+    assert_eq!(run_prefetch_command(&site[0], &["run", "vlc", "--for", "0s"]).0, 0);
+    site[0].wait_for(|| {
+        assert_eq!(refresh(&site[0]), 404);
+        !run_command(&mut site[0].command(&["lookup", "--json", &url])).contains("\"stored_at\"")
+    });
 }
 
 #[test]

@@ -19,6 +19,7 @@ use imirror_base::config;
 use imirror_base::fault::Fault;
 use imirror_base::os::clock::Timestamp;
 use imirror_cluster::declarations::Declaration;
+use imirror_content::repository::signature::MetadataSignature;
 use imirror_content::repository::{ExpectedChecksum, RepositoryView};
 use imirror_content::{KeyHash, Url};
 use imirror_fetch::{FetchComponents, NodeHandles, StoredCopies};
@@ -196,6 +197,12 @@ impl Preparer {
     async fn keep_prepared(&self, names: &[String], declared_at: Timestamp) {
         *self.progress.lock() = PreparationStatus { declared_at, ..PreparationStatus::default() };
         // After a restart, the files need their protection before a silent mirror can delay the round.
+        for view in self.repositories_in_use() {
+            self.protected.add(view.url.key_hash());
+            if let Some(MetadataSignature::Detached(signature)) = MetadataSignature::for_metadata_url(&view.url) {
+                self.protected.add(signature.key_hash());
+            }
+        }
         for file in self.plan_own_files(names).await.unwrap_or_default().files {
             self.protected.add(self.key_of(&file.url, file.checksum.as_ref()));
         }

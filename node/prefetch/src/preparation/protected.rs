@@ -1,4 +1,4 @@
-//! The files that the store must not evict.
+//! The files that neither eviction nor a 404 from upstream may remove.
 
 use std::collections::HashSet;
 
