@@ -5,9 +5,6 @@
 # Caches the results of `find_address_conflict` by host.
 my %address_conflicts;
 
-# Caches the results of `is_internal` by host.
-my %is_host_internal;
-
 # The hosts whose last lookup has timed out.
 my %is_lookup_silent;
 
@@ -23,13 +20,6 @@ sub find_address_conflict {
     my $is_alike = !@addresses || node_confirms_addresses($host, @addresses);
     $is_alike ? q{} : "$source $host, and the node does not confirm that it uses the same one";
   };
-}
-
-# Returns whether the URL's host has a private address.
-sub is_internal {
-  my ($uri) = @_;
-  my ($host) = lc($uri) =~ m{//\[?((?<=\[)[^\]]*|[^/:]*)};
-  return $is_host_internal{$host} //= grep { is_private_address($_) } $host, find_addresses_to_compare($host);
 }
 
 # Returns the start of the explanation, followed by the addresses.

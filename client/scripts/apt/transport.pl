@@ -184,9 +184,8 @@ sub fall_back {
   if ($is_metadata && is_site_offline()) {
     # Neither error is transient, so an old copy follows at once.
     return reply($response) if $reason eq 'HttpError404';
-    # Without such a copy, a mirror within the site can still work.
     return reply("400 URI Failure\nURI: $uri\nMessage: imirror: The site is declared offline.\n")
-      if is_top_level_metadata($request) && may_have_old_copy($request) || !is_internal($uri);
+      if !needs_mirror_while_offline($request);
   }
 
   my $hides_error = is_hidden_error($uri, $node_url, $response);
@@ -198,6 +197,15 @@ sub fall_back {
   $has_failed_on_node{$uri} = 1
     if $reason =~ /\A(?:HttpError504|Timeout)/ && !can_reach_upstream($uri) && !is_top_level_metadata($request);
   return retry_upstream($node_url, $request);
+}
+
+# Returns whether the node has no old copy of the request's repository. The mirror is then the only chance, and may be
+# within the site. If it is not, apt only warns about its own error, whereas the hook's would fail the whole refresh.
+sub needs_mirror_while_offline {
+  my ($request) = @_;
+  return url_of_old_copy($request) && !may_have_old_copy($request) if is_top_level_metadata($request);
+  my $source = $index_sources{directory_of(field($request, 'URI'))};
+  return defined $source && $source eq q{};
 }
 
 # Returns whether apt must never see this failure of the node, even if upstream is unreachable. After a failed request by

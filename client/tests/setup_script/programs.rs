@@ -223,22 +223,27 @@ const APT_PEERS_PERL: &str = r#"
 "#;
 
 #[test]
-fn apt_asks_its_mirror_in_an_offline_site_only_if_it_is_internal_and_the_node_has_no_copy() {
+fn apt_asks_its_mirror_in_an_offline_site_only_if_the_node_has_no_copy() {
     let code = r#"
         no warnings 'redefine';
         *is_site_offline = sub { 1 };
         *is_missing_on_node = sub { $_[0] !~ /a[.]example/ };
-        *look_up_host = sub { $_[0] =~ /\A[ab]/ ? ',10.0.0.1' : q{} };
-        *node_confirms_addresses = sub { 1 };
-        for my $host (qw(a b c)) {
-          handle_apt_message("600 URI Acquire\nURI: http://$host.example.org/InRelease\nIndex-File: true\n");
+        for my $host (qw(a b)) {
+          handle_apt_message("600 URI Acquire\nURI: http://$host.example.org/Release\nIndex-File: true\n");
+          from_node('103');
+          %pending = ();
+        }
+        handle_upstream_message("201 URI Done\nURI: http://b.example.org/Release\n");
+        for my $host (qw(a b)) {
+          handle_apt_message("600 URI Acquire\nURI: http://$host.example.org/Release.gpg\n");
           from_node('103');
           %pending = ();
         }"#;
     let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
     let output = run_with_interpreter(&["perl"], &script, Stdio::null());
     let upstream: Vec<_> = output.lines().filter(|line| line.starts_with("upstream")).collect();
-    assert_eq!(upstream, ["upstream 600 http://b.example.org/InRelease"], "{output}");
+    let expected = ["Release", "Release.gpg"].map(|file| format!("upstream 600 http://b.example.org/{file}"));
+    assert_eq!(upstream, expected, "{output}");
 }
 
 #[test]
