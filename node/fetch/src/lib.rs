@@ -26,7 +26,7 @@
 //! | subject | components |
 //! |---|---|
 //! | the required content and the plan | `FetchPlanner` |
-//! | cached files | `StoredCopies` finds them, `IntegrityChecker` examines them, and `Purger` removes them |
+//! | cached files | `StoredCopies` finds them, `IntegrityChecker` examines them, and `Purger` removes them unless `PreparedCopies` keeps them |
 //! | the order of mirrors, and their timeouts | `MirrorOrder`, `SilenceWatch` |
 //! | starting a download | `DownloadStarter`; `ConcurrentVersions` if another mirror is already sending the file |
 //! | requests to other nodes | `PeerFetcher`; `ZoneFetcher` for another node's uplink |
@@ -61,6 +61,7 @@ mod peers;
 mod pending;
 mod planner;
 mod prefetch;
+mod prepared;
 mod purge;
 mod request;
 mod response;
@@ -100,6 +101,7 @@ pub use peers::PeerFetcher;
 pub use pending::SharedFetchKey;
 pub use planner::FetchPlanner;
 pub use prefetch::{FilePrefetcher, copy_into_cache, write_and_commit};
+pub use prepared::PreparedCopies;
 pub use purge::Purger;
 pub(crate) use request::matches_digest;
 pub use request::{CachingPolicy, FetchRequest, Rfc9111FetchState, default_request_headers};
@@ -123,6 +125,7 @@ pub struct FetchComponents {
     pub planner: Arc<FetchPlanner>,
     pub copies: Arc<StoredCopies>,
     pub integrity: Arc<IntegrityChecker>,
+    pub prepared: Arc<PreparedCopies>,
     pub purger: Arc<Purger>,
     pub mirror_order: Arc<MirrorOrder>,
     pub silence: Arc<SilenceWatch>,
@@ -146,7 +149,8 @@ impl FetchComponents {
         let planner = FetchPlanner::new(node);
         let copies = StoredCopies::new(node);
         let integrity = IntegrityChecker::new(node, &copies);
-        let purger = Purger::new(node);
+        let prepared = PreparedCopies::new(node);
+        let purger = Purger::new(node, &prepared);
 
         let mirror_order = MirrorOrder::new(node);
         let silence = SilenceWatch::new(node, &mirror_order);
@@ -185,6 +189,7 @@ impl FetchComponents {
             planner,
             copies,
             integrity,
+            prepared,
             purger,
             mirror_order,
             silence,

@@ -22,7 +22,7 @@ use imirror_protocol::Key;
 use imirror_protocol::message::{self, PurgeTarget};
 use imirror_store::{CacheEntry, Store, TIME_UNTIL_DEAD};
 
-use super::{ActiveDownloads, NodeHandles};
+use super::{ActiveDownloads, NodeHandles, PreparedCopies};
 
 /// A repository keeps its parsed metadata for this long after a request, even if its top-level metadata is not cached.
 const UNCACHED_REPOSITORY_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -34,22 +34,27 @@ pub struct Purger {
     generations: Arc<MetadataGenerations>,
     downloads: ActiveDownloads,
     clock: Clock,
+    prepared: Arc<PreparedCopies>,
 }
 
 impl Purger {
-    pub(super) fn new(node: &NodeHandles) -> Arc<Self> {
+    pub(super) fn new(node: &NodeHandles, prepared: &Arc<PreparedCopies>) -> Arc<Self> {
         Arc::new(Self {
             store: node.store.clone(),
             site: node.site.clone(),
             generations: node.generations.clone(),
             downloads: node.downloads.clone(),
             clock: node.clock.clone(),
+            prepared: prepared.clone(),
         })
     }
 
     /// Applies a purge that another node has requested to this node's cache, and returns the number of objects removed.
     /// Returns `None` if the purge has failed.
     pub async fn apply_purge_from_peer(&self, request: &PeerPurgeRequest) -> Option<u64> {
+        if request.cause == message::PurgeCause::Gone && self.prepared.withhold(&request.target).await {
+            return Some(0);
+        }
         let removed = self.purge_locally(&request.target, request.age, request.cause).await;
         removed
             .inspect_err(|fault| tracing::error!(%fault, "a purge requested by another node could not be completed"))
@@ -58,6 +63,9 @@ impl Purger {
 
     /// Purges content that upstream has deleted or changed from all nodes, including this one.
     pub async fn purge_on_all_nodes(&self, target: PurgeTarget) {
+        if self.prepared.withhold(&target).await {
+            return;
+        }
         let _ = self.purge_locally(&target, Duration::ZERO, message::PurgeCause::Gone).await;
         self.site.announce_file_gone_upstream(target);
     }
@@ -103,10 +111,9 @@ impl Purger {
             let _ = tasks::run_blocking("wait for the cache index", move || store.wait_until_index_is_complete()).await;
         }
         let generations = self.generations.clone();
-        let store = self.store.clone();
         let should_remove = move |entry: &CacheEntry| {
-            let is_needed = || generations.is_listed_in_retained_metadata(&entry.url) || store.is_protected(entry);
-            entry.revalidated_at() <= cutoff && (cause == message::PurgeCause::Purged || !is_needed())
+            entry.revalidated_at() <= cutoff
+                && (cause == message::PurgeCause::Purged || !generations.is_listed_in_retained_metadata(&entry.url))
         };
         match target {
             PurgeTarget::Keys(keys) => {

@@ -483,11 +483,8 @@ impl ResponseEvaluator {
         }
         // The checksums from top-level metadata can outlast its cached copy.
         let is_recorded = fetch.cached.is_some() || self.generations.has_top_level_metadata(&fetch.url);
-        // Clients need the copy during an outage if a mirror that has not responded may still have the file, or if the
-        // site has been prepared with it. The 404 can then come from a captive portal.
-        let is_needed =
-            results.abandoned_count > 0 || fetch.cached.as_ref().is_some_and(|it| self.store.is_protected(it));
-        if is_deleted_upstream && is_recorded && !is_needed {
+        // A mirror that has not responded may still have the file, and its clients need the copy during an outage.
+        if is_deleted_upstream && is_recorded && results.abandoned_count == 0 {
             // Purge only the cache keys of this request. The same content may still exist under another mirror's URL.
             self.purger
                 .purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(

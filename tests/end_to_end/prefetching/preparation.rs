@@ -152,9 +152,10 @@ fn prepared_metadata_outlasts_a_404_until_its_protection_ends() {
     let url = origin.url(RELEASE_PATH);
     let refresh = |node: &Node| node.get_with_headers(&url, &["Cache-Control: max-age=0"]).status;
     assert_eq!([&site[0], &site[1], &site[0]].map(refresh), [404; 3]);
+    let kept = format!("/-/kept/1/{}/-file-{RELEASE_PATH}", origin.address());
+    assert_eq!(site[0].request("GET", &kept, &site[0].address(), &[]).status, 404, "the copy must not hide the 404");
 
     run_command(&mut site[0].command(&["offline"]));
-    let kept = format!("/-/kept/1/{}/-file-{RELEASE_PATH}", origin.address());
     for node in &site {
         assert_eq!(node.request("GET", &kept, &node.address(), &[]).body, release);
     }
@@ -165,6 +166,25 @@ fn prepared_metadata_outlasts_a_404_until_its_protection_ends() {
         assert_eq!(refresh(&site[0]), 404);
         !run_command(&mut site[0].command(&["lookup", "--json", &url])).contains("\"stored_at\"")
     });
+}
+
+#[test]
+fn prepared_inrelease_is_purged_once_the_repository_has_changed_to_release() {
+    let origin = Origin::start();
+    publish_repository(&origin, 1, &[package("vlc", 1, "", 100)]);
+    let plain = RELEASE_PATH.replace("InRelease", "Release");
+    let node = Node::start(&[origin.address()], "");
+    let refresh = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]).status;
+    fetch_metadata(&node, &origin);
+    assert_eq!(run_prefetch_command(&node, &["run", "vlc"]).0, 0);
+    let is_cached =
+        || run_command(&mut node.command(&["lookup", "--json", &origin.url(RELEASE_PATH)])).contains("stored_at");
+
+    origin.put(&plain, origin.page(RELEASE_PATH));
+    origin.remove(RELEASE_PATH);
+    assert!(refresh(RELEASE_PATH) == 404 && is_cached());
+    assert_eq!(refresh(&plain), 200);
+    node.wait_for(|| refresh(RELEASE_PATH) == 404 && !is_cached());
 }
 
 #[test]

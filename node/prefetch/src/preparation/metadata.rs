@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use imirror_base::os::clock::Timestamp;
 use imirror_cluster::queries::PeerQuery;
-use imirror_content::Url;
 use imirror_content::family::index_identity;
+use imirror_content::repository::signature::MetadataSignature;
 use imirror_content::repository::{ContentId, ListedFile, RepositoryView};
+use imirror_content::{KeyHash, Url};
 use imirror_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +76,18 @@ impl Preparer {
 
     fn mirror_list_of(&self, top_level: &Url) -> Option<Url> {
         self.node.repos.find_by_repomd_url(top_level)?.mirror_list_url().cloned()
+    }
+
+    /// Returns the keys of top-level metadata, of its detached signature and of its metalink or mirror list.
+    pub(super) fn keys_of_unlisted_metadata(&self, top_level: &Url) -> impl Iterator<Item = KeyHash> {
+        let signature = match MetadataSignature::for_metadata_url(top_level) {
+            Some(MetadataSignature::Detached(url)) => Some(url),
+            _ => None,
+        };
+        [Some(top_level.clone()), signature, self.mirror_list_of(top_level)]
+            .into_iter()
+            .flatten()
+            .map(|it| it.key_hash())
     }
 
     pub(super) async fn repositories_of_peers(&self) -> Vec<RepositoryInUse> {
@@ -147,7 +160,7 @@ impl Preparer {
     /// Caches and protects the files of a repository that clients need.
     pub(super) async fn keep_metadata(&self, top_level: &Url, round: &mut Round) {
         let inner = &self.prefetcher.0;
-        self.protect(round, top_level.key_hash());
+        self.keys_of_unlisted_metadata(top_level).for_each(|key| self.protect(round, key));
         if !self.is_cached_here(top_level, None).await
             && let Err(fault) =
                 inner.snapshots.metadata.prefetch_top_level_metadata(top_level, Duration::ZERO, &inner.throttle).await

@@ -19,7 +19,6 @@ use imirror_base::config;
 use imirror_base::fault::Fault;
 use imirror_base::os::clock::Timestamp;
 use imirror_cluster::declarations::Declaration;
-use imirror_content::repository::signature::MetadataSignature;
 use imirror_content::repository::{ExpectedChecksum, RepositoryView};
 use imirror_content::{KeyHash, Url};
 use imirror_fetch::{FetchComponents, NodeHandles, StoredCopies};
@@ -198,10 +197,7 @@ impl Preparer {
         *self.progress.lock() = PreparationStatus { declared_at, ..PreparationStatus::default() };
         // After a restart, the files need their protection before a silent mirror can delay the round.
         for view in self.repositories_in_use() {
-            self.protected.add(view.url.key_hash());
-            if let Some(MetadataSignature::Detached(signature)) = MetadataSignature::for_metadata_url(&view.url) {
-                self.protected.add(signature.key_hash());
-            }
+            self.keys_of_unlisted_metadata(&view.url).for_each(|key| self.protected.add(key));
         }
         for file in self.plan_own_files(names).await.unwrap_or_default().files {
             self.protected.add(self.key_of(&file.url, file.checksum.as_ref()));

@@ -12,7 +12,6 @@ impl Preparer {
         let Some(MetadataSignature::Detached(url)) = MetadataSignature::for_metadata_url(top_level) else { return };
         let Some(version) = self.node.generations.current_metadata_hash(top_level) else { return };
         let version = KeyHash::of(&version[..]);
-        self.protect(round, url.key_hash());
         if self.absent_signatures.lock().contains(&version) {
             return;
         }

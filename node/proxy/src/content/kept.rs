@@ -30,9 +30,10 @@ impl RepositoryContent {
     /// have at least that Unix time.
     pub async fn serve_latest_kept_copy(
         &self,
-        candidates: Vec<ClientRequest>,
+        mut candidates: Vec<ClientRequest>,
         since: Option<u64>,
     ) -> Option<ProxyResponse> {
+        candidates.retain(|request| !self.prepared.is_withheld(&request.key));
         join_all(candidates.iter().map(|request| self.catch_up_with_peers(request))).await;
         let dates = join_all(candidates.iter().map(|request| self.date_of_kept_metadata(request))).await;
         let mut candidates: Vec<_> = candidates.into_iter().zip(dates).collect();

@@ -20,7 +20,9 @@ use imirror_content::repository::{KnownRepositories, MetadataGenerations};
 use imirror_content::rules::copies::Requirement;
 use imirror_content::rules::packages::RequestDirectives;
 use imirror_content::{Digest, KeyHash};
-use imirror_fetch::{ChecksumMismatches, FetchComponents, FetchPlanner, MirrorClient, NodeHandles, StoredCopies};
+use imirror_fetch::{
+    ChecksumMismatches, FetchComponents, FetchPlanner, MirrorClient, NodeHandles, PreparedCopies, StoredCopies,
+};
 use imirror_snapshots::{ChecksumMismatchDecision, RepositorySnapshots, WaitingRequest};
 use imirror_store::{ObjectId, Store};
 
@@ -39,6 +41,7 @@ pub struct RepositoryContent {
     checksum_mismatches: Arc<ChecksumMismatches>,
     planner: Arc<FetchPlanner>,
     copies: Arc<StoredCopies>,
+    prepared: Arc<PreparedCopies>,
     mirror_client: Arc<MirrorClient>,
     snapshots: RepositorySnapshots,
     responder: Arc<Responder>,
@@ -58,7 +61,7 @@ impl RepositoryContent {
         finder: Arc<CopyFinder>,
     ) -> Arc<Self> {
         let NodeHandles { store, site, repos, generations, checksum_mismatches, .. } = node.clone();
-        let FetchComponents { planner, copies, mirror_client, .. } = fetch.clone();
+        let FetchComponents { planner, copies, prepared, mirror_client, .. } = fetch.clone();
         Arc::new(Self {
             computed_digests: Cache::new(COMPUTED_DIGESTS_MAX),
             store,
@@ -68,6 +71,7 @@ impl RepositoryContent {
             checksum_mismatches,
             planner,
             copies,
+            prepared,
             mirror_client,
             snapshots,
             responder,
