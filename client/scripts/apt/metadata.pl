@@ -90,13 +90,16 @@ sub handle_metadata {
   return reply("103 Redirect\nURI: $uri\nNew-URI: $target\n");
 }
 
-# Returns the URL of the node's old copy of top-level metadata. Returns undef if apt has another mirror to try, if the
-# source bypasses the cache, with `--error-on=any`, or for PackageKit, which would report no updates without showing the
-# warning.
+# Returns false with `--error-on=any`, and for PackageKit, which would report no updates without showing the warning.
+sub accepts_old_copies {
+  return 0 if ($setting{'apt::update::error-mode'} // q{}) eq 'any';
+  return !$apt_pid || read_file("/proc/$apt_pid/comm") ne "packagekitd\n";
+}
+
+# Returns the URL of the node's old copy of top-level metadata. Returns undef if apt has another mirror to try, or if the
+# source bypasses the cache.
 sub url_of_old_copy {
   my ($request) = @_;
-  return if ($setting{'apt::update::error-mode'} // q{}) eq 'any';
-  return if $apt_pid && read_file("/proc/$apt_pid/comm") eq "packagekitd\n";
   my $uri = field($request, 'URI');
   my $name = substr $uri, length directory_of($uri);
   my @node_urls = grep { defined } map { (route_request("$_$name", $request))[0] } mirrors_of_old_copy($request);

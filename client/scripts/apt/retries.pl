@@ -100,7 +100,7 @@ sub postpone_error {
   return 0 if delete $held_errors{$uri};
   my $seconds = seconds_until_retry($uri, $error);
 
-  if (!is_top_level_metadata($request) || !may_have_old_copy($request)) {
+  if (!is_top_level_metadata($request) || !accepts_old_copies() || !may_have_old_copy($request)) {
     return 0 if !defined $seconds || !is_delay_left_to_transport();
     return postpone($uri, $seconds, sub { send_reply($error) });
   }

@@ -239,11 +239,13 @@ fn apt_asks_its_mirror_in_an_offline_site_only_if_the_node_has_no_copy() {
           from_node('103');
           %pending = ();
         }"#;
-    let script = apt_transport_with_main(&[APT_PEERS_PERL, code].concat());
-    let output = run_with_interpreter(&["perl"], &script, Stdio::null());
-    let upstream: Vec<_> = output.lines().filter(|line| line.starts_with("upstream")).collect();
     let expected = ["Release", "Release.gpg"].map(|file| format!("upstream 600 http://b.example.org/{file}"));
-    assert_eq!(upstream, expected, "{output}");
+    for setting in ["", "$setting{'apt::update::error-mode'} = 'any';"] {
+        let script = apt_transport_with_main(&[APT_PEERS_PERL, setting, code].concat());
+        let output = run_with_interpreter(&["perl"], &script, Stdio::null());
+        let upstream: Vec<_> = output.lines().filter(|line| line.starts_with("upstream")).collect();
+        assert_eq!(upstream, expected, "{output}");
+    }
 }
 
 #[test]
