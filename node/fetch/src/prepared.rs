@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_base::os::clock::{Clock, Timestamp};
-use imirror_content::repository::root;
+use imirror_content::repository::{MetadataGenerations, root};
 use imirror_content::{KeyHash, Url};
 use imirror_protocol::message::PurgeTarget;
 use imirror_store::{CacheEntry, Store};
@@ -24,6 +24,7 @@ const WITHHELD_FILES_MAX: usize = 4096;
 /// Decides which copies outlast a 404, and when hooks can get them again.
 pub struct PreparedCopies {
     store: Store,
+    generations: Arc<MetadataGenerations>,
     host_health: Arc<HostHealth>,
     clock: Clock,
     /// The time of each file's last 404, by the key of its URL.
@@ -34,6 +35,7 @@ impl PreparedCopies {
     pub(super) fn new(node: &NodeHandles) -> Arc<Self> {
         Arc::new(Self {
             store: node.store.clone(),
+            generations: node.generations.clone(),
             host_health: node.upstream.host_health.clone(),
             clock: node.clock.clone(),
             missing_at: Cache::new(WITHHELD_FILES_MAX),
@@ -56,16 +58,21 @@ impl PreparedCopies {
     }
 
     /// Returns whether a hook must not get the copy of `url`, because it would hide the 404.
-    pub fn is_withheld(&self, url: &Url) -> bool {
-        self.missing_at.get(&url.key_hash()).is_some_and(|at| self.clock.now().since(at) < WITHHOLDING_PERIOD)
+    pub async fn is_withheld(&self, url: &Url) -> bool {
+        let Some(missing_at) = self.missing_at.get(&url.key_hash()) else { return false };
+        self.clock.now().since(missing_at) < WITHHOLDING_PERIOD
             && self.host_health.end_of_declared_outage().is_none()
+            && self.copy_of(url).await.is_some_and(|copy| copy.revalidated_at() <= missing_at)
     }
 
-    /// Returns whether the repository has changed from `InRelease` to `Release`, which the old file would hide.
+    /// Returns whether `entry` is an `InRelease` that would hide a later `Release` of its repository.
     async fn is_superseded(&self, entry: &CacheEntry) -> bool {
-        let is_top_level = root::locate_top_level_metadata(&entry.url).is_some();
-        let Some(fallback) = root::fallback_metadata_url(&entry.url).filter(|_| is_top_level) else { return false };
-        let copy = self.store.lookup(fallback.key_hash()).await.unwrap_or_default();
-        copy.is_some_and(|copy| copy.revalidated_at() > entry.revalidated_at())
+        let date_of = |copy: &CacheEntry| self.generations.publication_time(&copy.url, &copy.object.0);
+        let Some((date, fallback)) = date_of(entry).zip(root::fallback_metadata_url(&entry.url)) else { return false };
+        self.copy_of(&fallback).await.is_some_and(|copy| date_of(&copy) > Some(date))
+    }
+
+    async fn copy_of(&self, url: &Url) -> Option<Arc<CacheEntry>> {
+        self.store.lookup(url.key_hash()).await.unwrap_or_default()
     }
 }

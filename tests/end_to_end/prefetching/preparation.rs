@@ -147,7 +147,7 @@ fn prepared_metadata_outlasts_a_404_until_its_protection_ends() {
     let site = start_site(2, &origin);
     fetch_metadata(&site[0], &origin);
     assert_eq!(run_prefetch_command(&site[0], &["run", "vlc"]).0, 0);
-    let release = origin.page(RELEASE_PATH).body.to_vec();
+    let release = origin.page(RELEASE_PATH);
     origin.remove(RELEASE_PATH);
     let url = origin.url(RELEASE_PATH);
     let refresh = |node: &Node| node.get_with_headers(&url, &["Cache-Control: max-age=0"]).status;
@@ -157,10 +157,15 @@ fn prepared_metadata_outlasts_a_404_until_its_protection_ends() {
 
     run_command(&mut site[0].command(&["offline"]));
     for node in &site {
-        assert_eq!(node.request("GET", &kept, &node.address(), &[]).body, release);
+        assert_eq!(node.request("GET", &kept, &node.address(), &[]).body, *release.body);
     }
 
     run_command(&mut site[0].command(&["offline", "--end"]));
+    origin.put(RELEASE_PATH, release);
+    site[0]
+        .wait_for(|| refresh(&site[0]) == 200 && site[0].request("GET", &kept, &site[0].address(), &[]).status == 200);
+
+    origin.remove(RELEASE_PATH);
     assert_eq!(run_prefetch_command(&site[0], &["run", "vlc", "--for", "0s"]).0, 0);
     site[0].wait_for(|| {
         assert_eq!(refresh(&site[0]), 404);
@@ -169,9 +174,10 @@ fn prepared_metadata_outlasts_a_404_until_its_protection_ends() {
 }
 
 #[test]
-fn prepared_inrelease_is_purged_once_the_repository_has_changed_to_release() {
+fn prepared_inrelease_is_purged_once_it_would_hide_a_later_release() {
     let origin = Origin::start();
-    publish_repository(&origin, 1, &[package("vlc", 1, "", 100)]);
+    let packages = [package("vlc", 1, "", 100)];
+    publish_repository(&origin, 1, &packages);
     let plain = RELEASE_PATH.replace("InRelease", "Release");
     let node = Node::start(&[origin.address()], "");
     let refresh = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]).status;
@@ -180,10 +186,15 @@ fn prepared_inrelease_is_purged_once_the_repository_has_changed_to_release() {
     let is_cached =
         || run_command(&mut node.command(&["lookup", "--json", &origin.url(RELEASE_PATH)])).contains("stored_at");
 
-    origin.put(&plain, origin.page(RELEASE_PATH));
-    origin.remove(RELEASE_PATH);
+    let publish_without_inrelease = |day| {
+        publish_repository(&origin, day, &packages);
+        origin.put(&plain, origin.page(RELEASE_PATH));
+        origin.remove(RELEASE_PATH);
+        assert_eq!(refresh(&plain), 200);
+    };
+    publish_without_inrelease(1);
     assert!(refresh(RELEASE_PATH) == 404 && is_cached());
-    assert_eq!(refresh(&plain), 200);
+    publish_without_inrelease(2);
     node.wait_for(|| refresh(RELEASE_PATH) == 404 && !is_cached());
 }
 

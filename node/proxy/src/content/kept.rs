@@ -30,10 +30,9 @@ impl RepositoryContent {
     /// have at least that Unix time.
     pub async fn serve_latest_kept_copy(
         &self,
-        mut candidates: Vec<ClientRequest>,
+        candidates: Vec<ClientRequest>,
         since: Option<u64>,
     ) -> Option<ProxyResponse> {
-        candidates.retain(|request| !self.prepared.is_withheld(&request.key));
         join_all(candidates.iter().map(|request| self.catch_up_with_peers(request))).await;
         let dates = join_all(candidates.iter().map(|request| self.date_of_kept_metadata(request))).await;
         let mut candidates: Vec<_> = candidates.into_iter().zip(dates).collect();
@@ -65,7 +64,7 @@ impl RepositoryContent {
 
     async fn serve_kept_copy(&self, request: &ClientRequest) -> Option<ProxyResponse> {
         let classification = classify_url(&request.key);
-        if !classification.class.is_repository_content() {
+        if !classification.class.is_repository_content() || self.prepared.is_withheld(&request.key).await {
             return None;
         }
         let directives = RequestDirectives::ONLY_IF_CACHED;
