@@ -438,7 +438,9 @@ fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
     squid.configure(&format!("include {include}\nhttp_access allow localhost\n"));
     let reload = squid.command(&["-k", "reconfigure"]);
     let words = [reload.get_program()].into_iter().chain(reload.get_args()).map(|word| word.to_str().unwrap());
-    let reconfigure = words.collect::<Vec<_>>().join(" ");
+    // Squid 5.7 exits if it is reconfigured before it has opened its ports.
+    let started = squid.dir().join("started");
+    let reconfigure = format!("test -e {} && {}", started.display(), words.collect::<Vec<_>>().join(" "));
     let mut watch =
         site[0].command(&["squid-config", "--watch", &include, "--every", "1s", "--reconfigure", &reconfigure]);
     let log = squid.dir().join("watch.log");
@@ -453,6 +455,7 @@ fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
     // The first reload fails, because Squid is not running yet.
     squid.wait_for("an error in the log", || std::fs::read_to_string(&log).unwrap().contains("failed"));
     squid.run();
+    std::fs::write(started, "").unwrap();
     wait_for_reloads(&squid, 1);
     let routes: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(routes.len(), 2);
