@@ -1,7 +1,7 @@
-//! Keeps the files with which the site is prepared for an outage when upstream responds with 404.
+//! Prevents a 404 from deleting the files that `imirror prefetch run` has cached for an outage.
 //!
 //! A node cannot tell a captive portal from a deleted repository. Clients therefore get the 404, as they would directly,
-//! while the copy waits for the outage.
+//! but the cached copy is kept. It is briefly *withheld*: the hooks cannot use it as stale metadata.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +16,13 @@ use quick_cache::sync::Cache;
 
 use super::NodeHandles;
 
-/// How long a copy is withheld after a 404. A hook asks for the old copy as soon as its own mirrors have responded.
+/// How long a copy is withheld after a 404. This covers the same run of the package manager, whose hook requests stale
+/// metadata right after its mirrors have failed.
 const WITHHOLDING_PERIOD: Duration = Duration::from_secs(60);
 
 const WITHHELD_FILES_MAX: usize = 4096;
 
-/// Decides which copies outlast a 404, and when hooks can get them again.
+/// Decides which cached files are kept despite a 404, and when hooks may use them again.
 pub struct PreparedCopies {
     store: Store,
     generations: Arc<MetadataGenerations>,
@@ -42,7 +43,8 @@ impl PreparedCopies {
         })
     }
 
-    /// Withholds the file that upstream lacks if the site is prepared with it. Returns false if it must be purged instead.
+    /// Handles a 404 for `target`. Returns true if the file is protected and is now withheld, or false if the caller must
+    /// purge it.
     pub(super) async fn withhold(&self, target: &PurgeTarget) -> bool {
         let PurgeTarget::Keys(keys) = target else { return false };
         for key in keys.iter() {
@@ -57,7 +59,7 @@ impl PreparedCopies {
         false
     }
 
-    /// Returns whether a hook must not get the copy of `url`, because it would hide the 404.
+    /// Returns whether hooks must not get the cached copy of `url`. With it, a deleted repository would cause no error.
     pub async fn is_withheld(&self, url: &Url) -> bool {
         let Some(missing_at) = self.missing_at.get(&url.key_hash()) else { return false };
         self.clock.now().since(missing_at) < WITHHOLDING_PERIOD
@@ -65,7 +67,8 @@ impl PreparedCopies {
             && self.copy_of(url).await.is_some_and(|copy| copy.revalidated_at() <= missing_at)
     }
 
-    /// Returns whether `entry` is an `InRelease` that would hide a later `Release` of its repository.
+    /// Returns whether `entry` is an `InRelease`, and its repository has published a newer `Release`. apt prefers
+    /// `InRelease`, so it would not see the newer file.
     async fn is_superseded(&self, entry: &CacheEntry) -> bool {
         let date_of = |copy: &CacheEntry| self.generations.publication_time(&copy.url, &copy.object.0);
         let Some((date, fallback)) = date_of(entry).zip(root::fallback_metadata_url(&entry.url)) else { return false };
